@@ -117,7 +117,7 @@ impl Instances {
             .slots
             .lock()
             .iter()
-            .filter(|((place, _), _)| matches!(place, Place::Shell(shell) if allocating.contains(shell)))
+            .filter(|(key, _)| matches!(&key.place, Place::Shell(shell) if allocating.contains(shell)))
             .filter_map(|(_, slot)| {
                 let _connecting = slot.connecting.try_lock()?;
                 slot.session.lock().take_if(|session| {

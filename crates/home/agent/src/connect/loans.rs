@@ -15,6 +15,7 @@ use afield_view::View;
 
 use super::views::is_single_use;
 use super::{Connections, MainRequest};
+use crate::session::table::SlotKey;
 use crate::session::{Session, SessionError};
 
 /// Maximum number of sessions that are kept after returning their loans.
@@ -94,10 +95,10 @@ impl Connections {
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
         let view = &request.view;
-        let key = (
-            request.place.clone(),
-            self.views.session_index(view, request.sandbox),
-        );
+        let key = SlotKey {
+            place: request.place.clone(),
+            index: self.views.session_index(view, request.sandbox),
+        };
         let earlier = self
             .sessions
             .slots

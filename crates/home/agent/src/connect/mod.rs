@@ -40,7 +40,7 @@ use crate::options::{Loader, Options};
 use crate::session::event_loop::EventLoop;
 use crate::session::export::confinement::Confinement;
 use crate::session::parts::PartRef;
-use crate::session::table::Sessions;
+use crate::session::table::{Sessions, SlotKey};
 use crate::session::wiring::Resources;
 use crate::session::{Session, SessionError, readers};
 
@@ -158,21 +158,24 @@ impl Connections {
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
-        let key = (place.clone(), self.views.session_index(view, sandbox_id));
+        let key = SlotKey {
+            place: place.clone(),
+            index: self.views.session_index(view, sandbox_id),
+        };
         self.open(key, view, name, environment, client, None)
     }
 
     /// Returns the session in the slot `key`, or opens one. The session with the number `outdated` does not count.
     fn open(
         &self,
-        key: (Place, u32),
+        key: SlotKey,
         view: &View,
         name: &str,
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
         outdated: Option<u64>,
     ) -> Result<Arc<Session>, NodeError> {
-        let place = &key.0;
+        let place = &key.place;
         let is_current = |session: &Arc<Session>| Some(session.link.number()) != outdated;
         // A node stays in use while the login to its successor waits in a batch queue.
         if matches!(place, Place::Shell(_))
@@ -186,7 +189,7 @@ impl Connections {
             refusal: why.into(),
         };
         let turn = matches!(place, Place::Ssh(..) | Place::Shell(_))
-            .then(|| self.logins.take_turn(key.clone(), client));
+            .then(|| self.logins.take_turn((key.place.clone(), key.index), client));
         let turn = turn.transpose().map_err(abandoned)?;
         let slot = Arc::clone(self.sessions.slots.lock().entry(key.clone()).or_default());
         // Hold the lock while connecting, so that other callers wait for the result.
@@ -243,7 +246,7 @@ impl Connections {
         Ok(session)
     }
 
-    fn usable(&self, key: &(Place, u32)) -> Option<Arc<Session>> {
+    fn usable(&self, key: &SlotKey) -> Option<Arc<Session>> {
         let session = self.sessions.slots.lock().get(key)?.session();
         session.filter(is_live).filter(is_worth_keeping)
     }

@@ -12,7 +12,7 @@ use afield_sync::Mutex;
 
 use super::Connections;
 use crate::session::Session;
-use crate::session::table::Slot;
+use crate::session::table::{Slot, SlotKey};
 
 /// Marks the index of a replaced session's slot.
 const SET_ASIDE: u32 = 1 << 31;
@@ -26,7 +26,10 @@ impl Connections {
         client: Arc<dyn Requester>,
     ) -> Result<Arc<Session>, NodeError> {
         let (view, environment) = (old.export.view(), self.instances.environment(place));
-        let key = (place.clone(), self.views.session_index(view, 0));
+        let key = SlotKey {
+            place: place.clone(),
+            index: self.views.session_index(view, 0),
+        };
         self.open(
             key,
             view,
@@ -39,7 +42,10 @@ impl Connections {
 
     /// Returns the session that has taken the place of `old`, if any.
     pub(crate) fn replacement(&self, place: &Place, old: &Session) -> Option<Arc<Session>> {
-        let key = (place.clone(), self.views.session_index(old.export.view(), 0));
+        let key = SlotKey {
+            place: place.clone(),
+            index: self.views.session_index(old.export.view(), 0),
+        };
         self.usable(&key)
             .filter(|session| session.link.number() != old.link.number())
     }
@@ -49,9 +55,12 @@ impl Connections {
         let mut slots = self.sessions.slots.lock();
         let is_in_use =
             |session: Arc<Session>| !session.guests.is_over() || session.guests.deputies().count() > 0;
-        slots.retain(|(_, index), slot| index & SET_ASIDE == 0 || slot.session().is_some_and(is_in_use));
+        slots.retain(|key, slot| key.index & SET_ASIDE == 0 || slot.session().is_some_and(is_in_use));
 
-        let key = (place.clone(), SET_ASIDE | old.link.number() as u32);
+        let key = SlotKey {
+            place: place.clone(),
+            index: SET_ASIDE | old.link.number() as u32,
+        };
         let slot = Slot {
             session: Mutex::new(Some(old)),
             ..Slot::default()

@@ -26,6 +26,7 @@ use super::private_tmp::Phase;
 use crate::process::supervisor::Supervisor;
 use crate::session::SessionError;
 use crate::session::export::confinement::ends_with_job;
+use crate::session::table::SlotKey;
 
 /// Idle timeout for a session that was opened for jobs with isolation options, such as `--hide`. Closing the
 /// connection revokes the node's access to those jobs' files.
@@ -208,7 +209,7 @@ impl Connections {
         let reusable = self.empty_private_tmps();
         let mut in_use = self.views.in_use.lock();
         let mut slots = self.sessions.slots.lock();
-        slots.retain(|(place, _), slot| {
+        slots.retain(|SlotKey { place, .. }, slot| {
             // Another reference to the slot belongs to a thread that is connecting.
             let Some(slot) = Arc::get_mut(slot).map(|slot| slot.session.get_mut()) else {
                 return true;
@@ -248,7 +249,7 @@ impl Connections {
         });
 
         in_use.views.retain(|_, (number, used)| {
-            used.elapsed() < IDLE_TIME_MAX || slots.keys().any(|(_, index)| index / SANDBOXES_MAX == *number)
+            used.elapsed() < IDLE_TIME_MAX || slots.keys().any(|key| key.index / SANDBOXES_MAX == *number)
         });
         let is_urgent = holds_allocation
             || in_use

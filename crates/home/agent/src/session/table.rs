@@ -27,10 +27,17 @@ impl Slot {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct SlotKey {
+    pub place: Place,
+    /// Identifies the combination of sandbox and view.
+    pub index: u32,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     /// A node has one slot for each combination of sandbox and view.
-    pub slots: Mutex<HashMap<(Place, u32), Arc<Slot>>>,
+    pub slots: Mutex<HashMap<SlotKey, Arc<Slot>>>,
 }
 
 impl Sessions {
@@ -50,7 +57,7 @@ impl Sessions {
         self.slots
             .lock()
             .iter()
-            .filter_map(|(key, slot)| Some((key.0.clone(), slot.session()?)))
+            .filter_map(|(key, slot)| Some((key.place.clone(), slot.session()?)))
             .filter(|(_, session)| !session.guests.is_over())
             .collect()
     }

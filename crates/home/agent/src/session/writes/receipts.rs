@@ -14,7 +14,7 @@ use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 use tracing::debug;
 
 use super::Writes;
-use super::syncing::{self, Location, Syncer, Written};
+use super::syncing::{self, Location, Syncer, Unsynced, Written};
 use crate::session::error::SessionError;
 use crate::session::link::turn;
 
@@ -83,7 +83,7 @@ impl Writes {
                 Target::Inode(inode) => Some(Written::Inode(inode)),
                 Target::File(handle) => Some(Written::Handle(self.locate(handle, &receipt.path))),
             };
-            (receipt, file)
+            Unsynced { receipt, file }
         };
         syncer.queue(answer, receipts.zip(targets).map(with_file).collect())
     }

@@ -116,8 +116,15 @@ pub(crate) enum Written {
     Handle(Location),
 }
 
+/// A receipt that waits for the disk.
+pub(super) struct Unsynced {
+    pub receipt: Receipt,
+    /// Absent for a stream.
+    pub file: Option<Written>,
+}
+
 enum Request {
-    Receipts(Answer<Vec<Receipt>>, Vec<(Receipt, Option<Written>)>),
+    Receipts(Answer<Vec<Receipt>>, Vec<Unsynced>),
     /// Starts a round at once, and is dropped after it.
     Flush(Sender<()>),
 }
@@ -162,11 +169,7 @@ impl Syncer {
         Ok(Self { requests, changes })
     }
 
-    pub fn queue(
-        &self,
-        answer: Answer<Vec<Receipt>>,
-        receipts: Vec<(Receipt, Option<Written>)>,
-    ) -> Result<(), SessionError> {
+    pub fn queue(&self, answer: Answer<Vec<Receipt>>, receipts: Vec<Unsynced>) -> Result<(), SessionError> {
         self.requests
             .send(Request::Receipts(answer, receipts))
             .map_err(|_| SessionError::Stopped)
@@ -244,7 +247,7 @@ struct Worker {
 impl Worker {
     fn run(&mut self, waiting: &Receiver<Request>) {
         let mut due = Instant::now();
-        let has_files = |request: &Request| matches!(request, Request::Receipts(_, all) if all.iter().any(|(_, file)| file.is_some()));
+        let has_files = |request: &Request| matches!(request, Request::Receipts(_, all) if all.iter().any(|it| it.file.is_some()));
         while let Ok(first) = waiting.recv() {
             let (syncs, mut round) = (has_files(&first), vec![first]);
             while syncs
@@ -271,7 +274,7 @@ impl Worker {
             Request::Receipts(reply, receipts) => (reply, receipts),
             Request::Flush(running) => return drop(running),
         };
-        let receipts = receipts.into_iter().map(|(mut receipt, file)| {
+        let receipts = receipts.into_iter().map(|Unsynced { mut receipt, file }| {
             receipt.has_loss |=
                 file.is_some_and(|file| !(self.sync_written(&file, Self::sync_with_ancestors) && has_names));
             receipt
