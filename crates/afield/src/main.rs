@@ -13,7 +13,6 @@
 //! | signals, stops, process groups | `trace::{relay, signals, tracees, groups, siginfo}`, `deputy::signals` |
 //! | terminals | `deputy::terminal` |
 //! | waiting for children | `intercept::{process_tree, waits}`, `agent::process::exiting` |
-//! | spare deputies | `agent::session::spares`, `deputy::spares`, `trace::spares` |
 //! | converting node-local objects to objects at home | `intercept::sockets::promotion` |
 //! | descriptor passing | `intercept::in_flight`, `agent::process::placeholders` |
 //! | file identity, `stat`, and paths through `/proc/self/fd` | `trace::{identities, stat_result}`, `intercept::{status, locate}`, `file_client::client::status`, `link::identity` |
@@ -55,7 +54,7 @@
 //! | freezing, and freezing to disk | `jobs::freezer`, `trace::tracees`, `image::swap`, `agent::migration::swap`, `daemon::migration::swap` |
 //! | semaphores that stay at home | `abi::semaphore`, `supervisor::semaphores`, `trace::semaphores`, `deputy::semaphores` |
 //! | undelivered writes, orphaned jobs | `undelivered`, `fuse_server::fs::receipts`, `daemon::keeper`, `agent::session::{writes::receipts, outages::leftovers}` |
-//! | reruns | `rerun`, `agent::recovery`, `agent::session::deaths::fencing`, `deputy::rerun`, `supervisor::rerun` |
+//! | reruns | `rerun`, `agent::recovery`, `agent::session::deaths::{fencing, evictions}`, `deputy::rerun`, `supervisor::rerun` |
 //! | views, layers and restricted nodes | `view`, `layers`, `confine`, `agent::connect::views`, `agent::session::calls::admission` |
 //! | keys, logins and control requests | `link::{secure, control}`, `dial::{trust, login}`, `daemon::{admission, bridge}` |
 //! | locks, mailboxes and names | `coordination`, `hub`, `client` |
