@@ -226,10 +226,7 @@ pub(super) fn seek(
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
     let InterceptedCall {
-        notification,
-        tid,
-        pid,
-        ..
+        notification, tid, ..
     } = *call;
     let arguments = notification.arguments;
     match descriptors.home_object(tid, arguments[0] as u32) {

@@ -24,8 +24,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use super::Connections;
 use super::private_tmp::Phase;
 use crate::process::supervisor::Supervisor;
-use crate::session::confinement::ends_with_job;
-use crate::session::{SessionError, fencing};
+use crate::session::SessionError;
+use crate::session::export::confinement::ends_with_job;
+use crate::session::table::SlotKey;
 
 /// Idle timeout for a session that was opened for jobs with isolation options, such as `--hide`. Closing the
 /// connection revokes the node's access to those jobs' files.
@@ -208,7 +209,7 @@ impl Connections {
         let reusable = self.empty_private_tmps();
         let mut in_use = self.views.in_use.lock();
         let mut slots = self.sessions.slots.lock();
-        slots.retain(|(place, _), slot| {
+        slots.retain(|SlotKey { place, .. }, slot| {
             // Another reference to the slot belongs to a thread that is connecting.
             let Some(slot) = Arc::get_mut(slot).map(|slot| slot.session.get_mut()) else {
                 return true;
@@ -216,15 +217,17 @@ impl Connections {
             let Some(session) = slot else {
                 return false;
             };
-            let view = session.confinement.view();
+            let view = session.export.view();
             let phase = reusable.get(view).copied();
             let is_single_use = phase.is_none() && is_single_use(place, view);
             holds_allocation |= is_single_use;
             // A launch command's node has its own idle timeout, and may be slow to allocate again.
-            let is_kept =
-                matches!(place, Place::Shell(_)) && phase.is_none() && !is_single_use && !session.is_over();
-            let is_used = session.guest_count() > 0
-                || session.confinement.is_borrowed(session)
+            let is_kept = matches!(place, Place::Shell(_))
+                && phase.is_none()
+                && !is_single_use
+                && !session.guests.is_over();
+            let is_used = session.deaths.guest_count() > 0
+                || session.export.confinement().is_borrowed(session)
                 || phase == Some(Phase::Starting);
             let has_expired = match in_use.views.get_mut(view) {
                 Some((_, used)) if is_used || is_kept => {
@@ -235,7 +238,9 @@ impl Connections {
                 Some((_, used)) if phase.is_some() && !view.confines() => {
                     used.elapsed() >= PINNED_IDLE_TIME_MAX || restricted.contains(place)
                 }
-                Some((_, used)) if view.has_layers() || session.is_over() => used.elapsed() >= IDLE_TIME_MAX,
+                Some((_, used)) if view.has_layers() || session.guests.is_over() => {
+                    used.elapsed() >= IDLE_TIME_MAX
+                }
                 Some((_, used)) => used.elapsed() >= PINNED_IDLE_TIME_MAX || restricted.contains(place),
                 None => !is_used && restricted.contains(place),
             };
@@ -244,7 +249,7 @@ impl Connections {
         });
 
         in_use.views.retain(|_, (number, used)| {
-            used.elapsed() < IDLE_TIME_MAX || slots.keys().any(|(_, index)| index / SANDBOXES_MAX == *number)
+            used.elapsed() < IDLE_TIME_MAX || slots.keys().any(|key| key.index / SANDBOXES_MAX == *number)
         });
         let is_urgent = holds_allocation
             || in_use
@@ -254,7 +259,7 @@ impl Connections {
         drop((slots, in_use, reusable));
         ended
             .iter()
-            .for_each(|session| fencing::retire(session, &SessionError::Idle));
+            .for_each(|session| session.deaths.retire(&SessionError::Idle));
         (has_loans || is_urgent).then_some(JOB_CHECK_INTERVAL)
     }
 }

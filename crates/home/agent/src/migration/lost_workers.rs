@@ -10,9 +10,9 @@ use std::sync::{Arc, mpsc};
 use afield_home_sys::process::EXIT_OWN_FAILURE;
 use afield_home_sys::thread::spawn;
 use afield_image::ExitWatch;
-use afield_linux::{Pid, pidfd, proc};
+use afield_linux::proc::{self, parent};
+use afield_linux::{Pid, pidfd};
 use afield_proto::text::lost_workers;
-use afield_supervisor::parent;
 use afield_sync::Mutex;
 
 use super::Migrator;
@@ -20,6 +20,7 @@ use crate::connect::Connections;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::{Job, NativeFirst};
 use crate::process::supervisor::ANCESTORS_MAX;
+use crate::session::peers::Located;
 
 /// The first processes of the jobs that `afield run` has started on nodes. Unlike a job's record, an entry outlasts moves
 /// home.
@@ -68,7 +69,7 @@ impl Migrator {
                 continue;
             }
             match self.sessions.find_guest(first) {
-                Some((deputy, _)) => drop(deputy.job_record.lost_with.set(node.to_owned())),
+                Some(Located { deputy, .. }) => drop(deputy.job_record.lost_with.set(node.to_owned())),
                 None => self.fail_at_exit(first, node),
             }
         }

@@ -70,15 +70,15 @@ use afield_life::table::Activity;
 use afield_link::migration::Refusal;
 use afield_link::wire::presentable;
 use afield_linux::Pid;
-use afield_linux::proc::Status;
+use afield_linux::proc::{Status, parent};
 use afield_proto::place::Place;
 use afield_proto::reports::{Moved, Progress};
 use afield_rpc::CallError;
 use afield_sched::Loss;
 use afield_streams::readers::is_afield;
-use afield_supervisor::parent;
 use afield_text::counted;
 use afield_view::View;
+use error::UnusableFile;
 
 use self::checkpoint::periodic::Schedules;
 use self::cpu::Faults;
@@ -93,11 +93,11 @@ use self::node::Node;
 use crate::connect::Connections;
 use crate::process::lives::Claim;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
+use crate::session::peers::Located;
 use crate::session::table::Sessions;
-use crate::session::wall_clock;
 use crate::stats::returned::Returned;
+
 pub(super) use error::MoveError;
-use error::UnusableFile;
 pub(super) use home::{BeforeResume, FailedCall};
 pub(super) use retry::RetryPolicy;
 
@@ -199,7 +199,7 @@ impl Migrator {
         why: ReturnReason<'_>,
         retry: RetryPolicy,
     ) -> Result<Moved, MoveError> {
-        self.migrate(pid, Destination::Home(why, None), false, (retry, &mut |_| Ok(())))
+        self.migrate(pid, Destination::Home(why, None), false, retry, &mut |_| Ok(()))
     }
 
     /// Migrates a guest home for `call`, which works only there.
@@ -211,7 +211,7 @@ impl Migrator {
         hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, MoveError> {
         let to = Destination::Home(ReturnReason::Call(call), hook);
-        self.migrate(pid, to, force, (RetryPolicy::for_each(), &mut |_| Ok(())))
+        self.migrate(pid, to, force, RetryPolicy::for_each(), &mut |_| Ok(()))
     }
 
     /// Migrates a process, and those that share memory with it, retrying as `retry_policy` allows. With
@@ -221,12 +221,13 @@ impl Migrator {
         pid: Pid,
         mut to: Destination<'_, '_>,
         force: bool,
-        (retry_policy, watcher): (RetryPolicy, &mut Watcher<'_>),
+        retry_policy: RetryPolicy,
+        watcher: &mut Watcher<'_>,
     ) -> Result<Moved, MoveError> {
         if let Some(why) = self
             .sessions
             .find_guest(pid)
-            .and_then(|(_, session)| session.device_obstacle())
+            .and_then(|Located { session, .. }| session.export.device_obstacle())
         {
             return Err(Refusal::new(why).into());
         }
@@ -256,7 +257,7 @@ impl Migrator {
             let reserved = Claim::new(pid, Activity::Move, timeout);
             let result = reserved.and_then(|_reserved| match &mut to {
                 Destination::Node(place, name, environment, purpose) => {
-                    self.drive_to_node(&mut driver, (*place, *name), environment, *purpose)
+                    self.drive_to_node(&mut driver, place, name, environment, *purpose)
                 }
                 // Nothing would enforce the view of a native process.
                 Destination::Home(..)
@@ -264,14 +265,9 @@ impl Migrator {
                         && self
                             .sessions
                             .find_guest(pid)
-                            .is_some_and(|(_, session)| session.embedded_pid.is_none()) =>
+                            .is_some_and(|Located { session, .. }| session.link.embedded_pid().is_none()) =>
                 {
-                    self.drive_to_node(
-                        &mut driver,
-                        (&Place::Embedded, "embedded"),
-                        &[],
-                        Purpose::Required,
-                    )
+                    self.drive_to_node(&mut driver, &Place::Embedded, "embedded", &[], Purpose::Required)
                 }
                 Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
             });
@@ -280,8 +276,8 @@ impl Migrator {
                 Ok(moved) => {
                     self.frozen.moved(pid);
                     driver.await_starts()?;
-                    if let Some((_, session)) = self.sessions.find_guest(pid) {
-                        wall_clock::warn_arrival(&session, pid);
+                    if let Some(Located { session, .. }) = self.sessions.find_guest(pid) {
+                        session.reports.warn_arrival(pid);
                     }
                     return Ok(moved);
                 }
@@ -293,7 +289,8 @@ impl Migrator {
     fn drive_to_node(
         &self,
         driver: &mut Driver<'_, '_>,
-        (place, name): (&Place, &str),
+        place: &Place,
+        name: &str,
         environment: &[Vec<u8>],
         purpose: Purpose,
     ) -> Result<Moved, Refusal> {
@@ -316,31 +313,37 @@ impl Migrator {
                 None,
             )
             .map_err(MoveError::from)?;
-        if purpose == Purpose::Balancing && session.contact.is_unreachable() {
-            return Err(MoveError::Silent(session.name.clone()).into());
+        if purpose == Purpose::Balancing && session.outages.contact().is_unreachable() {
+            return Err(MoveError::Silent(session.link.name().to_owned()).into());
         }
 
-        if let Some(why) = session.page_obstacle(found.as_ref().map(|(_, source)| &**source)) {
+        if let Some(why) = session
+            .link
+            .page_obstacle(found.as_ref().map(|found| &*found.session.link))
+        {
             return Err(why.into());
         }
 
         let mut target = Node::new(&session);
         let supervisor = self.supervisors.above(pid);
-        if (purpose == Purpose::Balancing || supervisor.is_some()) && !session.has_other_page_size() {
+        if (purpose == Purpose::Balancing || supervisor.is_some()) && !session.link.has_other_page_size() {
             target.store_pages()?;
         }
         target.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
         match found {
-            Some((_, source)) if Arc::ptr_eq(&source, &session) => {
+            Some(Located { session: source, .. }) if Arc::ptr_eq(&source, &session) => {
                 Err(format!("process {pid} is already on {name}").into())
             }
-            Some((_, source)) if !session.confinement.view().includes(source.confinement.view()) => {
+            Some(Located { session: source, .. })
+                if !session.export.view().includes(source.export.view()) =>
+            {
                 Err("its node was being reconnected: try again".into())
             }
-            Some((deputy, source)) => {
-                driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
-            }
+            Some(Located {
+                deputy,
+                session: source,
+            }) => driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target),
             None => {
                 if purpose == Purpose::Balancing && is_small(pid) {
                     driver.retry_policy.may_precopy = false;
@@ -356,7 +359,7 @@ impl Migrator {
     fn view_of(&self, pid: Pid) -> View {
         self.sessions
             .find_guest(pid)
-            .map(|(_, session)| session.confinement.view().clone())
+            .map(|Located { session, .. }| session.export.view().clone())
             .unwrap_or_default()
     }
 
@@ -380,16 +383,19 @@ impl Migrator {
         why: ReturnReason<'_>,
         mut hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, Refusal> {
-        let (deputy, source) = self.sessions.find_guest(driver.pid).ok_or_else(|| {
+        let Located {
+            deputy,
+            session: source,
+        } = self.sessions.find_guest(driver.pid).ok_or_else(|| {
             match afield_home_sys::proc::start_time(driver.pid) {
                 Some(_) => "it is at home",
                 None => "there is no such process",
             }
         })?;
-        if !source.confinement.view().is_plain() {
+        if !source.export.view().is_plain() {
             return Err("it has layers or restrictions, and cannot run directly at home".into());
         }
-        if let Some(why) = source.page_obstacle(None) {
+        if let Some(why) = source.link.page_obstacle(None) {
             return Err(why.into());
         }
 
@@ -420,7 +426,7 @@ impl Migrator {
         }
 
         // The embedded node has home's CPUs, and translates the numbers.
-        match self.drive_to_node(driver, (&Place::Embedded, "embedded"), &[], Purpose::Required) {
+        match self.drive_to_node(driver, &Place::Embedded, "embedded", &[], Purpose::Required) {
             Ok(moved) => Ok(moved),
             Err(_) if matches!(why, ReturnReason::Drained) => attempt(driver, RecordedFiles::Ignore)?.0,
             Err(other) if other.is_temporary => Err(other),
@@ -435,8 +441,11 @@ impl Migrator {
             return Ok(());
         };
 
-        let job = self.sessions.find_guest(pid).map(|(deputy, _)| deputy.job);
-        let lineage = std::iter::successors(Some(pid), |&pid| afield_supervisor::parent(pid));
+        let job = self
+            .sessions
+            .find_guest(pid)
+            .map(|Located { deputy, .. }| deputy.job);
+        let lineage = std::iter::successors(Some(pid), |&pid| parent(pid));
         if lineage
             .take(ANCESTORS_MAX)
             .chain(job)
@@ -446,8 +455,7 @@ impl Migrator {
                 "node {} is restricted, and a job with --checkpoint-every would not be confined after it resumes; \
                  choose another node",
                 restriction.node
-            )
-            .into());
+            ).into());
         }
         Ok(())
     }

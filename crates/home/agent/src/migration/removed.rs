@@ -18,6 +18,7 @@ use rustix::fs::{Mode, OFlags};
 
 use super::{MoveError, UnusableFile};
 use crate::session::Session;
+use crate::session::export::Export;
 
 pub(crate) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
@@ -35,15 +36,24 @@ pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
     (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
 }
 
-/// Returns the path of `file` as seen by the node's guests. The returned flag is `true` if that path still
-/// refers to the file. For an unlinked file, returns the last known path and `false`.
-pub(super) fn path_for(files: &FileService, file: &OwnedFd) -> (PathBuf, bool) {
+pub(super) struct GuestPath {
+    /// For an unlinked file, its last known path.
+    pub path: PathBuf,
+    /// Whether the path still refers to the file.
+    pub is_linked: bool,
+}
+
+/// Returns the path of `file` as seen by the node's guests.
+pub(super) fn path_for(files: &FileService, file: &OwnedFd) -> GuestPath {
     if let Some(shown) = files.tree.shown_as(file) {
-        return (shown.path, shown.is_linked);
+        return GuestPath {
+            path: shown.path,
+            is_linked: shown.is_linked,
+        };
     }
     let path = fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
     let is_linked = leads_to(&path, file);
-    (path, is_linked)
+    GuestPath { path, is_linked }
 }
 
 /// Returns whether `path` has ceased to name the file for which a node [expects](Aliases::expected_inode) `inode`.
@@ -58,12 +68,12 @@ pub(super) fn is_replaced(files: &FileService, path: &[u8], inode: u64) -> bool 
     }
 }
 
-/// Returns the nearest existing ancestor directory of `path`, with its device number.
-pub(super) fn directory_above(path: &Path) -> Option<(&Path, u64)> {
+/// Returns the device number of the nearest existing ancestor directory of `path`.
+pub(super) fn device_above(path: &Path) -> Option<u64> {
     let status = |path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir);
     path.ancestors()
         .skip(1)
-        .find_map(|path| Some((path, status(path)?.dev())))
+        .find_map(|path| Some(status(path)?.dev()))
 }
 
 pub(super) fn has_name(file: &OwnedFd) -> bool {
@@ -86,9 +96,10 @@ pub(super) fn guests_file(
 ) -> Result<OwnedFd, UnusableFile> {
     let removed = || UnusableFile::Replaced(as_path(path).to_owned());
     match node {
-        0 => mapped_file(session, path, inode).ok_or_else(removed),
+        0 => mapped_file(&session.export, path, inode).ok_or_else(removed),
         node => session
-            .files
+            .export
+            .files()
             .tree
             .path_descriptor(node)
             .map_err(UnusableFile::Unopenable),
@@ -97,20 +108,20 @@ pub(super) fn guests_file(
 
 /// Opens one of a guest's mapped files with `O_PATH`. `path` and `inode` come from the guest's
 /// `/proc/PID/maps`.
-pub(crate) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
-    let inode = session.files.tree.resolve_placeholder(inode);
-    if !session.confinement.view().is_plain() {
-        return session.files.tree.find_mapped(as_path(path), inode);
+pub(crate) fn mapped_file(export: &Export, path: &[u8], inode: u64) -> Option<OwnedFd> {
+    let inode = export.files().tree.resolve_placeholder(inode);
+    if !export.view().is_plain() {
+        return export.files().tree.find_mapped(as_path(path), inode);
     }
     let is_it = |file: &OwnedFd| {
         rustix::fs::fstat(file)
-            .is_ok_and(|status| session.files.tree.inode_shown(status.st_dev, status.st_ino) == inode)
+            .is_ok_and(|status| export.files().tree.inode_shown(status.st_dev, status.st_ino) == inode)
     };
     let by_number = || {
-        session
-            .files
+        export
+            .files()
             .tree
-            .find_in_use(directory_above(as_path(path))?.1, inode)
+            .find_in_use(device_above(as_path(path))?, inode)
     };
     open_path(as_path(path)).filter(is_it).or_else(by_number)
 }
@@ -174,20 +185,25 @@ impl Aliases {
     /// On some file systems, afield translates home's inode numbers for guests. A directory is expected to
     /// have its untranslated number, because a program that walks a tree would notice a change.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
-        if let Some(shown) = self.target.files.tree.shown_as(file) {
+        if let Some(shown) = self.target.export.files().tree.shown_as(file) {
             return Ok(shown.inode);
         }
         let status = rustix::fs::fstat(file)?;
         Ok(match status.st_mode & libc::S_IFMT {
             libc::S_IFDIR => status.st_ino,
-            _ => self.target.files.tree.inode_shown(status.st_dev, status.st_ino),
+            _ => self
+                .target
+                .export
+                .files()
+                .tree
+                .inode_shown(status.st_dev, status.st_ino),
         })
     }
 
     /// Returns a path by which the target node can open a file: its real path or, if it was unlinked, a
     /// temporary name.
     pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, UnusableFile> {
-        let (mut path, is_linked) = path_for(&self.target.files, &file);
+        let GuestPath { mut path, is_linked } = path_for(self.target.export.files(), &file);
         if !is_linked {
             let nameless = || UnusableFile::Unlinked(path.clone());
             let is_regular =
@@ -195,7 +211,8 @@ impl Aliases {
             // In its own file system, so that the node has one inode for the alias and for any other name of the file.
             let exists = |path: &&Path| {
                 self.target
-                    .files
+                    .export
+                    .files()
                     .tree
                     .resolve(Pid::NONE, &[path.as_os_str().as_bytes(), b"/"].concat(), false)
                     .is_ok()
@@ -208,7 +225,8 @@ impl Aliases {
                 .ok_or_else(nameless)?;
             let id = self
                 .target
-                .files
+                .export
+                .files()
                 .names
                 .aliases
                 .add_alias(file)
@@ -223,7 +241,7 @@ impl Aliases {
 impl Drop for Aliases {
     fn drop(&mut self) {
         for id in self.ids.lock().drain(..) {
-            self.target.files.names.aliases.remove_alias(id);
+            self.target.export.files().names.aliases.remove_alias(id);
         }
     }
 }

@@ -11,11 +11,11 @@ use afield_home_sys::proc;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Usage};
 use afield_linux::Pid;
+use afield_linux::proc::parent;
 use afield_proto::channel::{ChannelError, Outgoing};
 use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
-use afield_supervisor::parent;
 use afield_sync::Mutex;
 use afield_view::{ShownDenials, View};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -29,6 +29,12 @@ pub(crate) const ANCESTORS_MAX: usize = 256;
 /// Maximum number of bytes queued for the supervisor of a `--spread` job. That process may be stopped and not
 /// reading. Messages beyond the limit are dropped.
 const PENDING_MAX: usize = 256 << 10;
+
+/// The settings with which a supervisor has introduced itself.
+pub(crate) struct SupervisorOptions {
+    pub verbose: bool,
+    pub python_module: Option<Vec<u8>>,
+}
 
 /// A connection to the supervisor of a `--spread` job, the process that decides where each of the job's
 /// programs runs.
@@ -70,7 +76,10 @@ impl Supervisor {
         socket: UnixStream,
         views: HashMap<Place, View>,
         jailed: Option<JailedJob>,
-        (verbose, python_module): (bool, Option<Vec<u8>>),
+        SupervisorOptions {
+            verbose,
+            python_module,
+        }: SupervisorOptions,
     ) -> Self {
         Self {
             // Only the module restores `PYTHONPATH`, and a layer may hide it.

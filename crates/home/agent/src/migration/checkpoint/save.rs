@@ -80,7 +80,7 @@ impl Output<'_, '_> {
                 (Location::Home(native), _) => native.round(dirty_bytes).map_err(MoveError::from),
                 (Location::Node(guest, _), None) => guest
                     .track(pid)
-                    .map(|(_, pause)| Some(pause))
+                    .map(|tracked| Some(tracked.pause))
                     .map_err(MoveError::from),
                 (Location::Node(guest, _), Some(_)) => guest.next_round(pid, dirty_bytes),
             };
@@ -315,7 +315,7 @@ impl<'a> Series<'a> {
     pub fn forget_exited(&mut self) {
         for (pid, (session, _)) in self.tracked.extract_if(|pid, _| tree::has_exited(*pid)) {
             // If the link is gone, so is the thread.
-            let _ = session.upgrade().map(|session| session.node.stay(pid));
+            let _ = session.upgrade().map(|session| session.link.node().stay(pid));
         }
     }
 }

@@ -10,7 +10,7 @@ use afield_linux::Pid;
 
 use super::Guests;
 use crate::migration::checkpoint::Resolver;
-use crate::migration::driver::{Snapshot, Source};
+use crate::migration::driver::{Described, Snapshot, Source};
 use crate::migration::{MoveError, removed};
 
 /// Maximum number of attempts to flush a guest's buffered output to its reader before a checkpoint.
@@ -42,7 +42,7 @@ impl Guests<'_> {
         pid: Pid,
         order: &[Pid],
     ) -> Result<(Snapshot, Resolver<'_>), Refusal> {
-        let (deputy, mut snapshot) = self.describe(pid, order)?;
+        let Described { deputy, mut snapshot } = self.describe(pid, order)?;
         super::refuse_semaphores(&snapshot.image)?;
         snapshot.image.save_nice(pid)?;
         let (guest, session) = (&mut snapshot.guest, self.source);
@@ -53,7 +53,7 @@ impl Guests<'_> {
         }
 
         // No file has handle 0. The reply shows that the deputy has handled all earlier messages.
-        let mut files = HashMap::from([(0, session.guests.shared.fetch(&deputy, 0))]);
+        let mut files = HashMap::from([(0, session.calls.shared().fetch(&deputy, 0))]);
         for object in guest
             .spawn
             .descriptors
@@ -64,7 +64,7 @@ impl Guests<'_> {
             if let Some(handle) = object.handle() {
                 let file = files
                     .entry(handle)
-                    .or_insert_with(|| session.guests.shared.fetch(&deputy, handle));
+                    .or_insert_with(|| session.calls.shared().fetch(&deputy, handle));
                 file.as_ref()
                     .ok_or_else(|| Refusal::temporary("its deputy does not provide its open files"))?;
             }
@@ -92,7 +92,7 @@ impl Guests<'_> {
             && let Some(member) = self.stopped.remove(&pid)
         {
             member.take_back(None);
-            if let Ok(Ok(())) = self.source.node.round(pid) {
+            if let Ok(Ok(())) = self.source.link.node().round(pid) {
                 self.tracked = None;
                 return true;
             }

@@ -17,7 +17,7 @@ use afield_linux::Pid;
 use afield_linux::proc::Census;
 use afield_sharing::{Object, Process, Survey};
 
-use crate::migration::removed::{as_path, directory_above, open_path};
+use crate::migration::removed::{as_path, device_above, open_path};
 use crate::migration::{Migrator, MoveError, UnusableFile};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::process::supervisor::Sharers;
@@ -37,7 +37,7 @@ pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
 /// Opens the file behind a shared mapping, if a node is using that file. `device` is its device number.
 fn find_on_nodes(migrator: &Migrator, object: &Object, device: u64) -> Option<OwnedFd> {
     migrator.sessions.all().iter().find_map(|session| {
-        let files = &session.files;
+        let files = session.export.files();
         files
             .tree
             .find_in_use(device, files.tree.inode_shown(device, object.id.1))
@@ -49,7 +49,7 @@ fn find_on_nodes(migrator: &Migrator, object: &Object, device: u64) -> Option<Ow
 pub(super) fn reachable_path(migrator: &Migrator, survey: &Survey) -> Option<String> {
     let find_file = |object: &Object| {
         find_by_name(object).or_else(|| {
-            let (_, device) = directory_above(as_path(&object.path))?;
+            let device = device_above(as_path(&object.path))?;
             find_on_nodes(migrator, object, device)
         })
     };
@@ -82,7 +82,7 @@ impl SharedObjects {
         let mut paths = HashMap::new();
         for object in survey.objects().into_iter().filter(|object| !object.is_memory) {
             let find_open = || {
-                let (_, device) = directory_above(as_path(&object.path))?;
+                let device = device_above(as_path(&object.path))?;
                 let is_it =
                     |file: &OwnedFd| rustix::fs::fstat(file).is_ok_and(|status| status.st_dev == device);
                 let mut open = survey.open_files(object.id).filter_map(|file| {
@@ -205,6 +205,7 @@ pub(crate) fn with_forks(migrator: &Migrator, (pid, start): (Pid, u64)) -> Vec<P
     };
     for session in migrator.sessions.all() {
         let forks = session
+            .guests
             .all_deputies()
             .into_iter()
             .filter(|guest| guest.job == pid && guest.pid != pid);

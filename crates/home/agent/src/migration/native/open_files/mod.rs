@@ -24,6 +24,7 @@ use afield_linux::kcmp::{is_watched, same_open_file};
 use afield_linux::owner::{self, Owner};
 use afield_linux::proc::{self, FdInfo, FileClass, Holders};
 use afield_linux::{Pid, pidfd};
+use holders::Others;
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use rustix::net::AddressFamily;
@@ -32,7 +33,6 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use crate::migration::MoveError;
 use crate::migration::removed::leads_to;
 use crate::session::Session;
-use holders::Others;
 
 /// `statfs` magic numbers of mqueue and secretmem. Their regular files need more than `read` and `write`, so
 /// a process with one open cannot migrate.
@@ -143,13 +143,14 @@ impl Open {
         let signalfds = numbers(|entry| entry.class() == FileClass::Signalfd);
         let closed_on_execve = numbers(|entry| entry.has_flag(libc::O_CLOEXEC));
         let mut recreated = private_pipes(tid, &entries, &holders);
-        let private = target.map(|target| private::private_files(target, (pid, image), &entries, &holders));
+        let private =
+            target.map(|target| private::private_files(&target.export, pid, image, &entries, &holders));
         let (files, offers) = private.transpose().map_err(failed)?.unwrap_or_default();
         recreated.extend(files);
 
         // A fork rarely uses what it has inherited. If it does, it must be able to come home.
         let may_return =
-            |target: &Session| target.confinement.view().is_plain() && target.device_obstacle().is_none();
+            |target: &Session| target.export.view().is_plain() && target.export.device_obstacle().is_none();
         let parent = proc::parent(pid).filter(|_| is_alone && target.is_some_and(may_return));
         let (mut ties, mut inherited) = (Vec::new(), Vec::new());
 
