@@ -1,7 +1,6 @@
 //! The `afield nodes` command.
 
 use std::collections::HashSet;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use afield_dial::trust::TrustedNodes;
@@ -14,6 +13,7 @@ use afield_proto::client::{self, Purpose};
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::runtime::RuntimeDir;
+use afield_sync::mpsc;
 use afield_text::printable;
 use serde_json::json;
 

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use afield_linux::{Pid, proc};
+use afield_sync::mpsc::{self, RecvTimeoutError};
 use serde::Serialize;
 
 use crate::testbed::Testbed;

@@ -1,10 +1,10 @@
 //! Runs each session's event loop, and passes its events to migration, placement and recovery.
 
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver};
 
 use afield_home_sys::thread::spawn;
 use afield_jobs::Freezer;
+use afield_sync::mpsc::{self, Receiver};
 
 use crate::connect::{MainRequest, OpenedSession};
 use crate::migration::{Migrator, cpu, home_calls, pressure, starved_readers, vacate};

@@ -60,7 +60,6 @@ use std::io;
 use std::process::Child;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use afield_dial::incarnation::Incarnation;
@@ -72,6 +71,7 @@ use afield_jobs::{Freezer, JobQueue};
 use afield_linux::Pid;
 use afield_proto::runtime::RuntimeError;
 use afield_proto::runtime_lock::RuntimeLock;
+use afield_sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use thiserror::Error;
 
 use crate::connect::{Connections, MainRequest};

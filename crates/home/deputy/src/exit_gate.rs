@@ -64,7 +64,7 @@ pub(crate) fn offer_lock_keeper(channel: &Channel, agent: Pid) -> io::Result<()>
         return Ok(());
     }
 
-    let (report, started) = std::sync::mpsc::channel();
+    let (report, started) = afield_sync::mpsc::channel();
     std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || {

@@ -133,6 +133,8 @@ fn is_readable(file: impl AsFd, limit: Duration) -> io::Result<bool> {
 }
 
 fn spawn(body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    // The box saves compiling the start of a thread again for each closure.
+    let body: Box<dyn FnOnce() + Send> = Box::new(body);
     std::thread::Builder::new()
         .stack_size(256 << 10)
         .spawn(body)

@@ -8,6 +8,8 @@ const STACK_BYTES: usize = 256 << 10;
 
 /// Spawns a named, detached thread with a small stack.
 pub fn start(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    // The box saves compiling the start of a thread again for each closure.
+    let body: Box<dyn FnOnce() + Send> = Box::new(body);
     thread::Builder::new()
         .name(name.to_owned())
         .stack_size(STACK_BYTES)

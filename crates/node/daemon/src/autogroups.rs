@@ -7,7 +7,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_context::threads;
@@ -16,6 +15,7 @@ use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_linux::cgroup::Groups;
 use afield_linux::{Pid, proc};
 use afield_sync::Mutex;
+use afield_sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use tracing::debug;
 
 use crate::priority::AUTOGROUP_INTERVAL;

@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, channel};
 
 use afield_context::threads::start;
 use afield_fuse_device::notifier::NotifierDescriptors;
@@ -17,6 +16,7 @@ use afield_link::shared_reader::{Next, SharedReader};
 use afield_link::stream::{LinkError, Reader, Writer};
 use afield_linux::Errno;
 use afield_rpc::endpoint::Endpoint;
+use afield_sync::mpsc::{Receiver, channel};
 
 use crate::server::Server;
 use crate::session::SessionError;

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_context::Context;
@@ -15,6 +14,7 @@ use afield_context::threads;
 use afield_guests::Guests;
 use afield_guests::sys::signals::{STOPS, State, bit};
 use afield_linux::Pid;
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use tracing::debug;
 
 use crate::priority::Booster;

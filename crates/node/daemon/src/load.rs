@@ -1,6 +1,5 @@
 //! Measures this machine's load for homes' placement decisions.
 
-use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use afield_context::Context;
@@ -12,6 +11,7 @@ use afield_linux::Pid;
 use afield_linux::machine::{self, CpuTimes, Cpus};
 use afield_linux::proc::{Stat, Status};
 use afield_rpc::Answer;
+use afield_sync::mpsc::Receiver;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
 

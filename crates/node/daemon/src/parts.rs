@@ -4,7 +4,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 
 use afield_content_cache::Store;
 use afield_context::Context;
@@ -20,6 +19,7 @@ use afield_link::wire::Hello;
 use afield_linux::Pid;
 use afield_proxies::Proxies;
 use afield_rpc::endpoint::Remote;
+use afield_sync::mpsc::{Receiver, Sender, channel};
 use afield_trace::{Handle, Orders};
 use afield_tree::{Backing, Tree};
 

@@ -11,7 +11,6 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 use afield_context::threads;
@@ -19,6 +18,7 @@ use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_linux::cgroup::Groups;
 use afield_linux::{Pid, proc};
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use rustix::fs::{Access, access};
 use tracing::{debug, info, warn};
 

@@ -2,7 +2,6 @@
 //! connection to home, so they must neither block nor write to that connection.
 
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 
 use afield_abi::mapped_files::MappedFiles;
 use afield_context::threads::start;
@@ -23,6 +22,7 @@ use afield_linux::Pid;
 use afield_proxies::ReadinessSample;
 use afield_rpc::Answer;
 use afield_sync::Mutex;
+use afield_sync::mpsc::Sender;
 use afield_trace::{Order, Pause, Supervisor as _};
 use serde::Serialize;
 use tracing::debug;

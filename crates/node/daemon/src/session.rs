@@ -25,7 +25,6 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -44,6 +43,7 @@ use afield_linux::arch::Platform;
 use afield_linux::{Pid, pidfd};
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
 use afield_rpc::{BindError, DispatchError};
+use afield_sync::mpsc::channel;
 use afield_trace::{Handle, Order, Tracer};
 use afield_undelivered::directory::Directory;
 use rustix::process::{Signal, pidfd_send_signal};

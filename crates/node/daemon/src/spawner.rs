@@ -5,7 +5,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, sync_channel};
 
 use afield_context::threads;
 use afield_fuse_server::FuseServer;
@@ -18,6 +17,7 @@ use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, 
 use afield_linux::{Errno, Pid, pidfd};
 use afield_proxies::Handles;
 use afield_rpc::Answer;
+use afield_sync::mpsc::{Sender, sync_channel};
 use afield_sync::{Condvar, Mutex};
 use afield_trace::{Order, died};
 use tracing::debug;

@@ -1,9 +1,9 @@
 //! Hands invalidations to the thread that applies them, and waits briefly for it.
 
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use afield_fuse_device::kernel_cache::Invalidation;
+use afield_sync::mpsc::{Receiver, Sender, channel};
 use afield_sync::{Condvar, Mutex};
 
 /// Maximum time that the thread handling home's frames waits for the kernel to finish a cache invalidation.
@@ -95,9 +95,11 @@ impl Barrier {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::sync::{Arc, mpsc};
     use std::thread;
+
+    use afield_sync::mpsc;
 
     use super::*;
 

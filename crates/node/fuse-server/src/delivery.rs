@@ -6,7 +6,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use afield_context::tracer::TracerCommand;
@@ -18,6 +17,7 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
 use afield_link::stream::LinkError;
 use afield_sync::MutexGuard;
+use afield_sync::mpsc::Sender;
 
 use crate::home::{self, Sending, step};
 use crate::{FuseServer, timeout};

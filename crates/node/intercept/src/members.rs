@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ROOT_INODE;
@@ -15,6 +14,7 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid, proc, ptrace, routes, seccomp};
+use afield_sync::mpsc::SyncSender;
 use afield_trace::Supervisor as _;
 use afield_tree::UncertainName;
 

@@ -4,7 +4,6 @@
 //! blocks while that instance awaits a FUSE poll reply. A reader therefore searches only after its turn, and if another
 //! reader is free. Otherwise a separate thread does.
 
-use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 
 use afield_context::threads;
@@ -15,6 +14,7 @@ use afield_link::wire::HandleOp;
 use afield_linux::kcmp::same_table;
 use afield_linux::{Errno, Pid};
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Sender, channel};
 
 use crate::ObjectKind;
 use crate::{Operation, Outcome, Proxies};

@@ -1,13 +1,12 @@
 //! The FUSE requests that await a deputy's reply.
 
-use std::sync::mpsc::Sender;
-
 use afield_context::facts::CacheEffect;
 use afield_file_client::page_snapshots::PageFill;
 use afield_file_client::request::error_reply;
 use afield_fuse_device::HANDLE;
 use afield_link::frame::FILE_ID;
 use afield_linux::{Errno, Pid};
+use afield_sync::mpsc::Sender;
 
 use crate::{Proxies, fdinfo, whole_writes};
 

@@ -11,7 +11,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 
 use afield_abi::fuse::{RequestHeader, WriteReply, WriteRequest};
 use afield_context::threads;
@@ -28,6 +27,7 @@ use afield_link::wire::{HandleOp, reply_flags};
 use afield_linux::arch::{nr, page_bytes};
 use afield_linux::proc::{CurrentCall, Status};
 use afield_linux::{Errno, Pid};
+use afield_sync::mpsc::{Receiver, Sender, channel};
 use rustix::process::Resource;
 use zerocopy::IntoBytes;
 

@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use afield_context::Context;
@@ -12,6 +11,7 @@ use afield_context::tracer::{TracerCommand, TracerQueue};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_sync::Mutex;
+use afield_sync::mpsc::channel;
 use afield_tree::Tree;
 
 use super::Tracer;

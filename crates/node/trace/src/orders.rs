@@ -3,7 +3,6 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::Duration;
 
 use afield_context::tracer::{Correction, TracerCommand};
@@ -14,6 +13,7 @@ use afield_linux::arch::Registers;
 use afield_linux::{Errno, Pid, seccomp};
 use afield_rpc::Answer;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
 use super::{InjectedCall, OnQuiesced, Pause, Received, Tracer, Watch};

@@ -4,9 +4,9 @@
 //! those is not tied to the tracer's thread.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, channel};
 
 use afield_context::threads;
+use afield_sync::mpsc::{Sender, channel};
 use afield_sync::{Condvar, Mutex};
 use tracing::warn;
 

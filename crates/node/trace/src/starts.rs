@@ -2,12 +2,12 @@
 //! it goes to the thread that restores the guest.
 
 use std::collections::HashMap;
-use std::sync::mpsc::Sender;
 
 use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid};
 use afield_rpc::Answer;
 use afield_sync::MutexGuard;
+use afield_sync::mpsc::Sender;
 use tracing::debug;
 
 use super::Handle;

@@ -1,7 +1,6 @@
 //! Attaches to an untraced process and stops it.
 
 use std::ops::Range;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -10,6 +9,7 @@ use afield_linux::Pid;
 use afield_linux::inject::{Injection, RescueArea};
 use afield_linux::proc::empty_if_gone;
 use afield_linux::ptrace::{self, Resume, log_failure};
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use crate::error::{Error, Refusal, Step};

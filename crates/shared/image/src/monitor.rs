@@ -13,7 +13,6 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_linux::Pid;
@@ -21,6 +20,7 @@ use afield_linux::arch::Call;
 use afield_linux::inject::Detour;
 use afield_linux::proc::empty_if_gone;
 use afield_linux::ptrace::{self, Resume, log_failure};
+use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use crate::arch::{IllegalInstruction, local_cpu};
 use crate::origin::{self, Origin};

@@ -9,12 +9,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use afield_linux::{Pid, proc};
 use afield_sync::Mutex;
+use afield_sync::mpsc::{RecvTimeoutError, Sender, channel};
 
 /// Time for which the process runs between two stops.
 const RUN_TIME: Duration = Duration::from_millis(50);

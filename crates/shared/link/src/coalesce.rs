@@ -168,7 +168,7 @@ impl Coalescer {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
+    use afield_sync::mpsc::channel;
 
     use super::*;
     use crate::frame::Kind;

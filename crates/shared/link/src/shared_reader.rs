@@ -215,7 +215,7 @@ mod tests {
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let (reader, _keep) = split(Socket::Unix(right)).unwrap();
         let turns = SharedReader::new(reader).unwrap();
-        let (taken, takes) = std::sync::mpsc::channel();
+        let (taken, takes) = afield_sync::mpsc::channel();
         let together = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             for _ in 0..2 {

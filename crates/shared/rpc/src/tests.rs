@@ -1,10 +1,10 @@
 //! Tests the generated stubs over a pair of in-memory queues.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, Sender, channel};
 
 use crate::endpoint::{Connection, Endpoint, ReceiveError, Remote};
 use crate::envelope::Envelope;

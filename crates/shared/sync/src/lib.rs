@@ -5,8 +5,11 @@
 //! In a release build, these types are the standard library's.
 //!
 //! There is no poisoning, because a panic in any thread ends the process.
+//!
+//! [`mpsc`] has the channels, which are quicker to compile than the standard library's.
 
 mod held;
+pub mod mpsc;
 mod mutex;
 pub mod rank;
 mod rw_lock;

@@ -12,12 +12,12 @@ mod tests;
 mod view;
 
 use std::io::{self, IsTerminal};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_linux::Pid;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{agents, client};
+use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use rustix::process::{Signal, kill_current_process_group, kill_process};
 

@@ -1,7 +1,7 @@
 //! Queries the state of nodes in parallel, with a time limit.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use afield_dial::login::LOGIN_TIME_MAX;
@@ -16,6 +16,7 @@ use afield_proto::messages::Recovery;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::text::strip_os_error_codes;
+use afield_sync::mpsc;
 
 use super::Connections;
 use crate::session::Session;

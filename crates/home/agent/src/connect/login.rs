@@ -6,7 +6,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -19,6 +18,7 @@ use afield_link::secure::Fingerprint;
 use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{self, Sender};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{PidfdFlags, Signal, kill_process_group, pidfd_open};
 

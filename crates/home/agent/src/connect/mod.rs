@@ -14,7 +14,6 @@ mod views;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::mpsc::{self, Sender, SyncSender};
 use std::sync::{Arc, OnceLock};
 
 use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
@@ -28,6 +27,7 @@ use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{self, Sender, SyncSender};
 use afield_view::View;
 
 use self::activity::Activity;

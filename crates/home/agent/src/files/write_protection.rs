@@ -8,12 +8,12 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock, Weak};
 
 use afield_home_sys::{process, signals};
 use afield_linux::Pid;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 use rustix::fs::{Mode, OFlags};
 use tracing::warn;
 

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io::Write;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use afield_home_sys::process::EXIT_OWN_FAILURE;
 use afield_home_sys::thread::spawn;
@@ -14,6 +14,7 @@ use afield_linux::proc::{self, parent};
 use afield_linux::{Pid, pidfd};
 use afield_proto::text::lost_workers;
 use afield_sync::Mutex;
+use afield_sync::mpsc;
 
 use super::Migrator;
 use crate::connect::Connections;

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, channel};
 use std::thread::Scope;
 use std::time::{Duration, Instant};
 
@@ -17,6 +16,7 @@ use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
 use afield_proto::place::Place;
 use afield_rpc::Answer;
+use afield_sync::mpsc::{Sender, channel};
 use afield_text::counted;
 use tracing::debug;
 

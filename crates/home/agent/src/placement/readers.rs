@@ -9,11 +9,11 @@
 use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use afield_link::sharing::ReadMapping;
 use afield_linux::Pid;
+use afield_sync::mpsc::{Receiver, RecvTimeoutError};
 
 use super::rendezvous::gather;
 use crate::migration::removed::mapped_file;

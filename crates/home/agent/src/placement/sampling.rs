@@ -4,8 +4,8 @@
 //! Each poll runs in its own short-lived thread, so that a slow node does not delay the others.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use afield_dial::login::waiters::Requester;
@@ -17,6 +17,7 @@ use afield_proto::place::Place;
 use afield_proto::trips::{Cause, Count};
 use afield_sched::Sampler;
 use afield_sync::Mutex;
+use afield_sync::mpsc;
 
 use super::pool::{Pool, State};
 use crate::connect::Reservation;

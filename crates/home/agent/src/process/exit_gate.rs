@@ -15,7 +15,6 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -24,6 +23,7 @@ use afield_home_sys::{proc, process, signals};
 use afield_linux::proc::Status;
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Pid, pidfd};
+use afield_sync::mpsc::{Receiver, Sender, channel};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use super::deputies::{DeputyEntry, foreign_tracer};

@@ -5,11 +5,11 @@
 //! the agent stops at `PTRACE_EVENT_EXIT`. Unlike the gate, it takes part in stops and signals, so it needs its own tracer.
 
 use std::io;
-use std::sync::mpsc::channel;
 use std::sync::{Arc, Weak};
 
 use afield_linux::Pid;
 use afield_linux::ptrace::{self, Resume};
+use afield_sync::mpsc::channel;
 use rustix::net::{Shutdown, shutdown};
 
 use super::deputies::DeputyEntry;

@@ -7,7 +7,6 @@
 use std::collections::HashSet;
 use std::io;
 use std::path::Path;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,7 @@ use afield_home_sys::proc::Stat;
 use afield_image::StoppedProcess;
 use afield_linux::Pid;
 use afield_linux::ptrace::{self, Resume};
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 
 use super::deputies::tracer_of;
 

@@ -6,7 +6,6 @@ mod module_order;
 use std::collections::VecDeque;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -37,6 +36,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_rpc::endpoint::{Endpoint, Remote};
 use afield_rpc::{Answer, Pending};
 use afield_sync::Mutex;
+use afield_sync::mpsc::{self, Receiver};
 use afield_view::View;
 use zerocopy::IntoBytes;
 

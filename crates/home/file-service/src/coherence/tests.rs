@@ -565,7 +565,7 @@ fn background_thread_notifies_idle_session() {
     let home = Home::of(&coherence, None);
     home.make("file", "");
     home.watch(2, "file");
-    let (sender, receiver) = std::sync::mpsc::channel();
+    let (sender, receiver) = afield_sync::mpsc::channel();
     let piggyback = Arc::clone(&home.piggyback);
     home.session.set_notifier(move || {
         let mut news = PiggybackFrames::default();

@@ -4,12 +4,12 @@
 //! stop such programs too, the thread rescans the job's process tree at growing intervals.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc::{self, ProcessTree};
 use afield_linux::{Pid, ptrace};
 use afield_proto::freeze::Frozen;
+use afield_sync::mpsc::Receiver;
 
 use super::native::{self, Native};
 use super::{Command, FreezeError, Freezer, Holder};

@@ -14,12 +14,12 @@ use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
 
 use afield_home_sys::thread::spawn;
 use afield_linux::Pid;
 use afield_proto::freeze::Frozen;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{SyncSender, sync_channel};
 
 pub use self::error::FreezeError;
 use crate::Cluster;

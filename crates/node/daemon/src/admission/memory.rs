@@ -7,7 +7,6 @@
 
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_contain::storage::Storage;
@@ -19,6 +18,7 @@ use afield_guests::sys::signals;
 use afield_link::wire::presentable;
 use afield_linux::{Pid, machine, proc};
 use afield_sched::memory::reserve_bytes;
+use afield_sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, warn};
 

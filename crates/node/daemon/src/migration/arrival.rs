@@ -3,7 +3,6 @@
 
 use std::ffi::CString;
 use std::io;
-use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use afield_context::Context;
@@ -19,6 +18,7 @@ use afield_link::wire::{Descriptor, Spawn};
 use afield_linux::Pid;
 use afield_proxies::Proxies;
 use afield_rpc::Answer;
+use afield_sync::mpsc::{Receiver, channel};
 use afield_trace::Order;
 use afield_tree::Tree;
 use tracing::debug;

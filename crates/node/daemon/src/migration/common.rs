@@ -5,7 +5,6 @@
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use afield_context::Context;
@@ -23,6 +22,7 @@ use afield_link::migration::{Refusal, Tie};
 use afield_linux::Pid;
 use afield_linux::proc::{self, Census, Doubt, FileClass, Holders, Reference};
 use afield_proxies::Proxies;
+use afield_sync::mpsc::{RecvTimeoutError, channel};
 use afield_trace::{BlockedThread, Handle, InjectedCall, Order, Task};
 use afield_tree::{Tree, UncertainName};
 

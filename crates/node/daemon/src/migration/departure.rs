@@ -2,7 +2,6 @@
 //! elsewhere.
 
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use afield_context::Context;
@@ -20,6 +19,7 @@ use afield_linux::Pid;
 use afield_linux::proc::{Status, limits_of};
 use afield_proxies::Proxies;
 use afield_rpc::Answer;
+use afield_sync::mpsc::Receiver;
 use afield_trace::{CaptureError, Handle};
 use afield_tree::Tree;
 use tracing::debug;

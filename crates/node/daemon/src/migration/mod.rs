@@ -21,7 +21,6 @@ mod swap;
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 
 use afield_context::threads::start;
 use afield_fuse_server::FuseServer;
@@ -31,6 +30,7 @@ use afield_link::page_cache::{Chunk, PageStore};
 use afield_link::sharing::SharedDescriptors;
 use afield_linux::Pid;
 use afield_rpc::Answer;
+use afield_sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 use afield_sync::{Mutex, MutexGuard};
 use tracing::debug;
 

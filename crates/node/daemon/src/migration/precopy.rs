@@ -2,7 +2,6 @@
 //! pages it dirtied last.
 
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
 use afield_guests::GuestThread;
@@ -11,6 +10,7 @@ use afield_intercept::sockets::promotion::acquire_guard;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_linux::Pid;
 use afield_rpc::Answer;
+use afield_sync::mpsc::Receiver;
 
 use super::departure::{self, DepartingGuest, PAUSE_TIMEOUT, capture, pause_guest, stay};
 use super::descriptors::{self, Table};

@@ -6,7 +6,7 @@
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_fuse_server::programs;
@@ -14,6 +14,7 @@ use afield_image::{Clocks, Image, Restore};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Spawn};
 use afield_linux::Pid;
+use afield_sync::mpsc;
 use afield_trace::{PrecopyState, Watch};
 use tracing::debug;
 

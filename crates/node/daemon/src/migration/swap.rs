@@ -3,11 +3,10 @@
 //! The guest's other state is checkpointed once beforehand, as for a migration, because taking a checkpoint
 //! needs its memory. Later, either home sends the memory back, or the guest migrates using that checkpoint.
 
-use std::sync::mpsc::Receiver;
-
 use afield_image::{Image, Swap};
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_rpc::Answer;
+use afield_sync::mpsc::Receiver;
 use afield_trace::Supervisor as _;
 
 use super::{Moves, Step, departure, reply, sharing};

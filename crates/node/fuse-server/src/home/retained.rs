@@ -16,7 +16,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use afield_abi::fuse::{
@@ -33,6 +32,7 @@ use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
 use afield_link::write_ranges;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, Sender, channel};
 use afield_tree::unnamed_file;
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno;

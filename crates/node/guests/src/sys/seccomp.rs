@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
+
+use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 pub use afield_linux::seccomp::{Answer, Notification, Received};
 use afield_linux::{Pid, pidfd, seccomp};

@@ -5,13 +5,13 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use afield_linux::Pid;
 use afield_linux::arch::NOTIFY_ADDRESS;
 use afield_linux::seccomp::{Answer, Listener, Notification, Received};
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 
 /// The instruction pointer in the notification that [`Request::Pin`] raises.
 pub const PIN_ADDRESS: u64 = NOTIFY_ADDRESS + 1;

@@ -7,13 +7,13 @@
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use afield_linux::Errno;
 use afield_proto::messages::ToDeputy;
 use afield_streams::table::{Holder, Streams};
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Sender, channel};
 
 use crate::process::deputies::DeputyEntry;
 use crate::session::error::SessionError;

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use afield_linux::Pid;
 use afield_proto::messages::Recovery;
 use afield_rpc::CallError;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use afield_undelivered::store::{Contents, Store};
 use tracing::warn;
 

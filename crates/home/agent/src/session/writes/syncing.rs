@@ -12,7 +12,6 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -25,6 +24,7 @@ use afield_link::undelivered::Receipt;
 use afield_rerun::fence;
 use afield_rpc::Answer;
 use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use afield_view::View;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags, fsync, makedev, open, statx, syncfs};
 use rustix::io::Errno;

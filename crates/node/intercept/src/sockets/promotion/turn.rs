@@ -3,12 +3,12 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use afield_guests::GuestThread;
 use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_linux::Pid;
+use afield_sync::mpsc::channel;
 use afield_sync::{Mutex, MutexGuard};
 use afield_trace::{BlockedThread, InjectedCall, OnInjected, Order, Task};
 use tracing::debug;
