@@ -41,12 +41,12 @@ const HOMES_MAX: usize = 1024;
 
 /// The node's crash-recovery records, and the key fingerprint of the home being served. The records list the
 /// processes to kill after a crash. `None` until `enable` is called.
-static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
+static JOURNAL: Mutex<Option<(SessionJournal, String)>> = Mutex::new(None);
 
 /// Makes the node daemon and its children keep crash-recovery records in `directory`. Also kills the server
 /// processes that dead node daemons left behind, and returns their number.
 pub fn enable(directory: &Path) -> Result<usize, JournalError> {
-    let journal = Journal::open(directory)?;
+    let journal = SessionJournal::open(directory)?;
     let ended = journal.recover()?;
     *JOURNAL.lock() = Some((journal, "-".to_owned()));
     Ok(ended)
@@ -285,14 +285,14 @@ impl Entry {
 /// An on-disk list of the node's per-home server processes. It is used to kill leftover ones after a crash.
 /// Node daemons that use the same directory share the list.
 #[derive(Debug, Clone)]
-pub struct Journal {
+pub struct SessionJournal {
     directory: PathBuf,
     boot: String,
     namespace: u64,
     daemon: Process,
 }
 
-impl Journal {
+impl SessionJournal {
     /// Opens or creates `directory`, which holds records of the processes to kill after a crash. New records
     /// name the calling process as the node daemon.
     pub fn open(directory: &Path) -> Result<Self, JournalError> {
@@ -530,7 +530,7 @@ mod tests {
 
     /// Writes a fake crash-recovery record and returns its path. The record claims that `daemon` forked the
     /// process `session` to serve the home `owner`.
-    fn plant(journal: &Journal, session: &Child, daemon: Process, owner: Owner) -> PathBuf {
+    fn plant(journal: &SessionJournal, session: &Child, daemon: Process, owner: Owner) -> PathBuf {
         let registration = Registration {
             path: journal.directory.join(format!("session.{}", session.id())),
             entry: Entry {
@@ -554,7 +554,7 @@ mod tests {
     fn a_new_incarnation_ends_the_old_ones_sessions_and_only_those() {
         let temporary = tempfile::tempdir().unwrap();
         let folder = temporary.path().join("journal");
-        let journal = Journal::open(&folder).unwrap();
+        let journal = SessionJournal::open(&folder).unwrap();
         let mut sessions: Vec<Child> = (0..4).map(|_| sleeper()).collect();
         let owners = [
             owner("a", 1, 6),
@@ -589,7 +589,7 @@ mod tests {
     fn daemon_cleans_up_after_a_dead_predecessor() {
         let temporary = tempfile::tempdir().unwrap();
         let folder = temporary.path().join("journal");
-        let journal = Journal::open(&folder).unwrap();
+        let journal = SessionJournal::open(&folder).unwrap();
         let (mut orphan, mut kept, mut other) = (sleeper(), sleeper(), sleeper());
         let mut daemon = sleeper();
         let dead = Process::of(Pid::of(&daemon)).unwrap();
