@@ -9,7 +9,7 @@ use std::time::Instant;
 use afield_abi::fuse::{EntryReply, ForgetOne, Opcode, ReplyHeader, RequestHeader, init_flag};
 use afield_file_client::contents::Found;
 use afield_file_client::request::{Request, error_reply, header_of};
-use afield_file_client::{Caller, Client, Context, Event, HomeReply, Question, Treatment};
+use afield_file_client::{Caller, Client, Event, HomeReply, Question, RequestContext, Treatment};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::contents::Hash;
 use afield_link::deferred::Scope;
@@ -305,11 +305,11 @@ impl Node {
             scope: state.scope,
             step: (state.has_step && thread.guest == GUESTS - 1).then(|| pid_of(thread.guest)),
         };
-        let mut context = Context {
+        let mut context = RequestContext {
             caller: thread.map(caller),
             may_spool: matches!(opcode, Opcode::Write | Opcode::Flush) && reserve(&mut state.spool),
             copy: (request.opcode == Opcode::Write).then(|| request.bytes.to_vec()),
-            ..Context::default()
+            ..RequestContext::default()
         };
         let local_reply = local.and_then(|_| state.client.handle_local(&request));
         while local_reply.is_none()

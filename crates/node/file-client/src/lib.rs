@@ -40,8 +40,8 @@ pub use caches::births::basic_status;
 pub use caches::holdings::ACCESS_ACL;
 pub use caches::written::Excerpt;
 pub use client::{
-    Awaited, CallKind, Caller, Client, Context, Event, HomeReply, LocalReply, Question, StatCall, Status,
-    Treatment,
+    Awaited, CallKind, Caller, Client, Event, HomeReply, LocalReply, Question, RequestContext, StatCall,
+    Status, Treatment,
 };
 pub use locks::{Locks, PROBE_OFFSET};
 pub use table::Note;

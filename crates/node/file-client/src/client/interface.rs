@@ -41,9 +41,9 @@ impl Caller {
 /// A question that only an inspection of the calling thread can answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
-    /// In which system call is it? See [`Context::call`].
+    /// In which system call is it? See [`RequestContext::call`].
     Call,
-    /// Will it see the result of its `close`? See [`Context::sees_result`].
+    /// Will it see the result of its `close`? See [`RequestContext::sees_result`].
     SeesResult,
 }
 
@@ -58,7 +58,7 @@ pub enum CallKind {
 
 /// The facts about a request that are not in its bytes.
 #[derive(Debug, Default)]
-pub struct Context {
+pub struct RequestContext {
     pub caller: Option<Caller>,
     /// The caller is making the sandbox's mounts. Its lookups are recorded, so their replies must come from home.
     pub is_mounter: bool,

@@ -50,7 +50,7 @@ use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_link::wire::WireError;
 use afield_linux::Errno;
 
-pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
+pub use self::interface::{Awaited, CallKind, Caller, Event, HomeReply, Question, RequestContext, Treatment};
 pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
 use crate::caches::Caches;

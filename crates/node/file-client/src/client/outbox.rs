@@ -25,7 +25,7 @@ pub fn for_home(request: &Request<'_>, pid: Pid) -> Vec<u8> {
 }
 
 impl Exchange<'_, '_> {
-    /// Like [`for_home`], but uses the [copy](super::Context::copy) of a write.
+    /// Like [`for_home`], but uses the [copy](super::RequestContext::copy) of a write.
     pub fn for_home(&mut self) -> Vec<u8> {
         let Some(mut copy) = self
             .context

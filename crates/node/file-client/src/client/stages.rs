@@ -8,7 +8,7 @@ use afield_link::deferred::{HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
 
-use super::{Caller, Client, Context, Event, Question};
+use super::{Caller, Client, Event, Question, RequestContext};
 use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
@@ -20,7 +20,7 @@ use crate::table::{Forwarded, Purpose};
 #[derive(Debug)]
 pub struct Exchange<'a, 'b> {
     pub request: Request<'a>,
-    pub context: &'b mut Context,
+    pub context: &'b mut RequestContext,
     /// The kernel's `ioctl`, if `request` is the lock on a directory for which that stands.
     pub ioctl: Option<Vec<u8>>,
     /// Set by [`Client::track`].
@@ -155,7 +155,11 @@ impl Client {
     /// Serves a request of the kernel for an inode of home's tree, other than `FORGET` and `INTERRUPT`. If this
     /// returns a question, put the answer into `context`, and call it again.
     #[must_use]
-    pub fn handle_request(&mut self, request: &mut Request<'_>, context: &mut Context) -> Option<Question> {
+    pub fn handle_request(
+        &mut self,
+        request: &mut Request<'_>,
+        context: &mut RequestContext,
+    ) -> Option<Question> {
         let mut lock = match directory_lock(request) {
             Ok(lock) => lock,
             Err(errno) => {

@@ -9,7 +9,7 @@ use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
-use super::{Caller, Client, Context};
+use super::{Caller, Client, RequestContext};
 use crate::caches::holdings::ACCESS_ACL;
 use crate::caches::prefetch::PrefetchKey;
 use crate::caches::query_cache::InodeQuery;
@@ -89,9 +89,9 @@ impl Client {
         };
         self.set_behind(&mut Exchange {
             request: Request::parse(&mut encode(header, &[set.as_bytes()]))?,
-            context: &mut Context {
+            context: &mut RequestContext {
                 caller: Some(caller),
-                ..Context::default()
+                ..RequestContext::default()
             },
             ioctl: None,
             forwarded: None,

@@ -9,7 +9,7 @@ use afield_abi::fuse::ReplyHeader;
 use afield_context::threads;
 use afield_context::tracer::{Correction, TracerCommand};
 use afield_file_client::request::{Request, error_reply, header_of};
-use afield_file_client::{Client, Context, Event, Question, Treatment};
+use afield_file_client::{Client, Event, Question, RequestContext, Treatment};
 use afield_fuse_device::turns::Ticket;
 use afield_fuse_device::write_coalescing::WriteCoalescer;
 use afield_guests::GuestThread;
@@ -86,7 +86,7 @@ pub fn step<T>(server: &Arc<FuseServer>, sending: Sending, input: impl FnOnce(&m
 pub fn serve(
     server: &Arc<FuseServer>,
     request: &mut Request<'_>,
-    context: &mut Context,
+    context: &mut RequestContext,
 ) -> Result<Outcome, Question> {
     let (unique, sender) = (request.header.unique, &server.home.sender);
     let failures = sender.failures.load(Ordering::Acquire);

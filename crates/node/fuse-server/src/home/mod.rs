@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{Opcode, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest, init_flag};
 use afield_file_client::request::{Request, data_reply};
-use afield_file_client::{Caller, Client, Context, Question};
+use afield_file_client::{Caller, Client, Question, RequestContext};
 use afield_fuse_device::connections::Connections;
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_guests::GuestThread;
@@ -104,7 +104,7 @@ impl Home {
         server: &Arc<FuseServer>,
         request: &mut Request<'_>,
         tid: Option<Pid>,
-        context: &mut Context,
+        context: &mut RequestContext,
     ) -> Result<Option<Outcome>, Errno> {
         let unique = request.header.unique;
         let found = server.inspections.take(unique);
@@ -212,7 +212,7 @@ impl Home {
             server.proxies.note_file_change(caller.pid);
         }
 
-        let mut context = Context {
+        let mut context = RequestContext {
             caller,
             is_mounter: server.tree.mounts.is_mounter(header.pid),
             is_building: server.tree.mounts.is_building(),
@@ -223,7 +223,7 @@ impl Home {
                 _ => false,
             },
             copy: (request.opcode == Opcode::Write).then(|| request.bytes.to_vec()),
-            ..Context::default()
+            ..RequestContext::default()
         };
         if let Some(outcome) = self.present(server, &mut request, tid, &mut context)? {
             return Ok(outcome);

@@ -24,7 +24,7 @@ use afield_abi::fuse::{
     WriteRequest, open_reply_flag, set_flag, write_flag,
 };
 use afield_file_client::request::{Request, data_reply, error_reply};
-use afield_file_client::{Context, HomeReply};
+use afield_file_client::{HomeReply, RequestContext};
 use afield_fuse_device::TRANSFER_BYTES_MAX;
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::frame::{FILE_ID, Frame, Kind};
@@ -154,7 +154,7 @@ impl RetainedFiles {
     }
 
     /// Tells the file client what `request` has to do with retained files.
-    pub(super) fn describe(&self, request: &Request<'_>, context: &mut Context) {
+    pub(super) fn describe(&self, request: &Request<'_>, context: &mut RequestContext) {
         self.note(request);
         context.retained_reply = self.answer(request);
         if matches!(request.opcode, Opcode::Write | Opcode::SetAttributes)
