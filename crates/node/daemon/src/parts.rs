@@ -1,6 +1,7 @@
 //! Creates the parts of a session, from the bottom up, and connects them.
 //!
-//! Each part gets the earlier ones that it uses. It reaches later ones only through the queues of the memory thread and the tracer.
+//! Each part gets the earlier ones that it uses. It reaches later ones through the queues of the memory thread and the tracer, or
+//! through a trait of its own.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use afield_link::control::HomeClient;
 use afield_link::stream::Writer;
 use afield_link::wire::Hello;
 use afield_linux::Pid;
-use afield_proxies::Proxies;
+use afield_proxies::{Proxies, RetriedRequest};
 use afield_rpc::endpoint::Remote;
 use afield_sync::mpsc::{Receiver, Sender, channel};
 use afield_trace::{Handle, Orders};
@@ -30,8 +31,7 @@ use crate::session::SessionError;
 enum MemoryWork {
     Plain(Callback),
     Proxies(Task<Proxies>),
-    /// A FUSE request to serve again.
-    Retry(Vec<u8>),
+    Retry(RetriedRequest),
     Files(Task<FuseServer>),
     Calls(Task<Calls>),
 }
@@ -141,7 +141,11 @@ impl MemoryThread {
             match work {
                 MemoryWork::Plain(task) => task(),
                 MemoryWork::Proxies(task) => task(&self.proxies),
-                MemoryWork::Retry(mut request) => self.files.serve_again(&mut request),
+                MemoryWork::Retry(prepare) => {
+                    if let Some(mut request) = prepare(&self.proxies) {
+                        self.files.serve_again(&mut request);
+                    }
+                }
                 MemoryWork::Files(task) => task(&self.files),
                 MemoryWork::Calls(task) => task(&self.calls),
             }

@@ -63,14 +63,17 @@ pub use crate::offsets::Transfer;
 pub use crate::operations::Operation;
 pub use crate::table::{Handles, ObjectKind, ReadinessSample, readiness_of};
 
+/// Runs on the memory thread, and returns a FUSE request that it must serve again before any other work. That work might store into a
+/// page whose writeback is this request.
+pub type RetriedRequest = Box<dyn FnOnce(&Proxies) -> Option<Vec<u8>> + Send>;
+
 /// The queues through which the proxies reach the other parts of the session.
 #[derive(Debug)]
 pub struct Queues {
     pub tracer: Arc<dyn TracerQueue>,
     /// Work for the memory thread.
     pub memory: Queue<Task<Proxies>>,
-    /// FUSE requests that the memory thread is to serve again.
-    pub retries: Queue<Vec<u8>>,
+    pub retries: Queue<RetriedRequest>,
 }
 
 /// The state of all proxies in a sandbox.

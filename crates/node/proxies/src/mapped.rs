@@ -241,16 +241,17 @@ pub(super) fn write_back(
 fn find_mapper(proxies: &Proxies, header: &RequestHeader, body: &[u8]) {
     let (unique, inode) = (header.unique, header.inode);
     let request = [header.as_bytes(), body].concat();
-    proxies.with_memory(Box::new(move |proxies| {
+    proxies.queues.retries.send(Box::new(move |proxies| {
         let mut others = proxies.context.guests.leaders().into_iter();
-        match others.find(|&(_, leader)| maps(leader, inode)) {
-            Some((pid, _)) => {
-                let handles = &proxies.handles;
-                handles.change(inode & !HANDLE, |known| known.mapper = pid);
-                proxies.queues.retries.send(request);
-            }
-            None => proxies.reply(&error_reply(unique, Errno::EIO)),
-        }
+        let Some((pid, _)) = others.find(|&(_, leader)| maps(leader, inode)) else {
+            proxies.reply(&error_reply(unique, Errno::EIO));
+            return None;
+        };
+
+        proxies
+            .handles
+            .change(inode & !HANDLE, |known| known.mapper = pid);
+        Some(request)
     }));
 }
 

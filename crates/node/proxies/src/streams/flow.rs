@@ -163,7 +163,7 @@ impl Retry {
     /// Passes the read to the memory thread.
     pub(super) fn queue(self, proxies: &Proxies) {
         match self {
-            Self::Request(bytes) => proxies.queues.retries.send(bytes),
+            Self::Request(bytes) => proxies.queues.retries.send(Box::new(move |_| Some(bytes))),
             Self::Call(again) => proxies.context.with_memory(again),
         }
     }
