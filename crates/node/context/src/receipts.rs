@@ -227,8 +227,8 @@ pub fn ask(context: &Context) {
                 }
                 answers.ledger.lock().settle(target, through, receipt);
             }
-            let before = answers.outstanding.fetch_sub(1, Ordering::AcqRel);
-            debug_assert!(before > 0, "receipts arrived without a question");
+            let outstanding = answers.outstanding.fetch_sub(1, Ordering::AcqRel);
+            debug_assert!(outstanding > 0, "receipts arrived without a question");
         });
         if let Err(error) = asked {
             return debug!("asking for receipts: {error}");

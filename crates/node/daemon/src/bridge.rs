@@ -79,7 +79,7 @@ pub enum BridgeError {
     /// The node's crash-recovery records could not be opened, or cleanup failed. Cleanup kills the processes
     /// left behind by a crashed daemon.
     #[error(transparent)]
-    SessionJournal(#[from] journal::JournalError),
+    Journal(#[from] journal::JournalError),
     /// Some other I/O operation failed while starting or connecting to the node daemon.
     #[error("{what}: {source}")]
     Io {

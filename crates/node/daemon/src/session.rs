@@ -94,7 +94,7 @@ pub enum SessionError {
     Interface(#[from] BindError),
     /// The node could not record one of its processes in the on-disk list used for cleanup after a crash.
     #[error(transparent)]
-    SessionJournal(#[from] JournalError),
+    Journal(#[from] JournalError),
     /// The home violated the protocol.
     #[error("protocol violation: {0}")]
     Violation(String),

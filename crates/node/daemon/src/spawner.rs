@@ -531,7 +531,7 @@ fn handles_of(descriptors: &[Descriptor]) -> HashSet<u64> {
     descriptors.iter().filter_map(handle).collect()
 }
 
-/// Tells the FUSE server which of a new guest's descriptors are held at home, until [`Handles::end_inheriting`]. Returns the numbers of the
+/// Tells the proxies which of a new guest's descriptors are held at home, until [`Handles::end_inheriting`]. Returns the numbers of the
 /// seekable ones, whose file offsets home maintains.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     handles.begin_inheriting(&handles_of(descriptors));

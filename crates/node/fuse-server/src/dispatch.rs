@@ -135,7 +135,7 @@ pub(crate) fn serve_one(server: &Arc<FuseServer>, request: Request<'_>) -> Resul
         }
         Opcode::Destroy => Ok(Outcome::Later),
         Opcode::SetExtended if server.home.has_short_setxattr() => Err(Errno::EOPNOTSUPP),
-        // These may cover inodes of several drivers, but only home keeps lookup counts.
+        // These may cover inodes of several modules, but only home keeps lookup counts.
         Opcode::Forget | Opcode::BatchForget => {
             home::forget(server, &request);
             Ok(Outcome::Later)

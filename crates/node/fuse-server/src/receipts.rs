@@ -106,7 +106,7 @@ pub(super) fn change_of(server: &FuseServer, request: &[u8]) -> Option<Change> {
     })
 }
 
-/// Like [`ask`], unless a request is on its way. Also covers targets that are only open. Call periodically.
+/// Like [`receipts::ask`], unless a request is on its way. Also covers targets that are only open. Call periodically.
 pub fn refresh(server: &FuseServer) {
     if !server.context.receipts.is_enabled() {
         return;

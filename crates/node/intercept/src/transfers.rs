@@ -1,7 +1,7 @@
 //! `splice`, `sendfile` and `copy_file_range`, which the node's kernel executes on proxy files.
 //!
 //! It would read the source through its page cache, at its own position and up to the size that it last saw. With
-//! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_proxies`]).
+//! `O_DIRECT`, each read reaches home like a `read` call instead (`proxies::offsets`).
 //!
 //! That kernel does not take a proxy file for a pipe, so `tee` and `vmsplice` on one move the process home. A `splice` that
 //! depends on one fails instead, if the program [`falls_back`].

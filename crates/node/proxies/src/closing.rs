@@ -95,7 +95,6 @@ pub struct Closing {
     unique: u64,
     /// The handle and the inode.
     file: (u64, u64),
-    /// The process and the thread.
     caller: GuestThread,
     /// Whether the thread's own descriptors must be searched.
     duplicates: bool,
@@ -168,7 +167,7 @@ fn close(
     Ok(())
 }
 
-/// An exiting thread gives up its memory before its shared. Unlike `stat`, `statm` does not wait for an `execve`.
+/// An exiting thread gives up its memory before its files. Unlike `stat`, `statm` does not wait for an `execve`.
 fn is_exiting(tid: Pid) -> bool {
     afield_linux::proc::read(&format!("{tid}/statm")).is_ok_and(|sizes| sizes.starts_with("0 "))
 }

@@ -1,4 +1,4 @@
-//! A hidden FUSE directory in which the sockets, pipes and files that are open at home appear as shared.
+//! A hidden FUSE directory in which the sockets, pipes and files that are open at home appear as files.
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode, OpenReply};
 use afield_file_client::request::{Request, attributes_reply, data_reply, error_reply};

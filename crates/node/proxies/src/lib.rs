@@ -118,7 +118,7 @@ impl Proxies {
         }
     }
 
-    /// Returns whether the FIFO or device behind the proxy `inode` has several open shared.
+    /// Returns whether the FIFO or device behind the proxy `inode` has several open files.
     pub fn is_special_reopened(&self, inode: u64) -> bool {
         self.special.is_reopened(inode)
     }

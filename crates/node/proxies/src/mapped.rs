@@ -32,7 +32,7 @@ use crate::{Operation, Outcome, Proxies};
 ///
 /// This applies to files that a process at home has passed to a guest. That process can still modify the
 /// files, so each message from home normally invalidates their pages. Without a grace period, the reply to
-/// one file's page read would evict the pages of all the other shared.
+/// one file's page read would evict the pages of all the other files.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum number of bytes of dirty mapped pages sent to home but not yet acknowledged. Beyond this limit,

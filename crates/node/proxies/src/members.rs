@@ -113,7 +113,7 @@ fn check_other_user(proxies: &Proxies, request: &Request<'_>, pid: Pid) -> Resul
 }
 
 impl Proxies {
-    /// Makes the deputy of `heir` responsible for the members' shared. It was forked with all of `inherited` that were open then.
+    /// Makes the deputy of `heir` responsible for the members' files. It was forked with all of `inherited` that were open then.
     pub fn pass_to_heir(&self, relay: Pid, heir: Pid, inherited: &HashSet<u64>) -> Result<(), Errno> {
         let handles = &self.handles;
         let mut open = HashSet::new();

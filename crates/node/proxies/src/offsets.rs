@@ -188,7 +188,7 @@ impl Transfers {
         }
     }
 
-    /// Call before the kernel gets any reply.
+    /// Call before the kernel gets a reply to a request in home's tree.
     pub(crate) fn note_reply(&self, reply: &[u8]) {
         if self.has_any.load(Ordering::Acquire)
             && let Ok((header, body)) = ReplyHeader::read_from_prefix(reply)

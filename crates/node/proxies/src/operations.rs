@@ -1,4 +1,4 @@
-//! Asks deputies to operate on their open sockets, pipes and shared. The node uses these operations to serve
+//! Asks deputies to operate on their open sockets, pipes and files. The node uses these operations to serve
 //! both FUSE requests and intercepted system calls.
 
 use afield_abi::fuse::WriteRequest;

@@ -140,7 +140,7 @@ pub(crate) enum OperationKind {
         events: u32,
         may_block: bool,
     },
-    /// A poll that home answers with a key. See [`keys`].
+    /// A poll that home answers with a key. See [`crate::keys`].
     NextKey,
     FileSystem,
     Access,

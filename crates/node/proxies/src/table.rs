@@ -174,7 +174,7 @@ pub fn readiness_of(reply: &HandleReply) -> Option<ReadinessSample> {
     })
 }
 
-/// The node's table of objects that are open at home, such as sockets, pipes and inherited shared.
+/// The node's table of objects that are open at home, such as sockets, pipes and inherited files.
 #[derive(Debug)]
 pub struct Handles {
     /// The uid and gid reported for every socket, pipe and file in this table. Both must be mapped in the

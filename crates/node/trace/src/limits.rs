@@ -10,7 +10,7 @@
 //! each write to an exempt descriptor. A hard limit on the node would prevent that, so the guest's hard limit
 //! is set only at home.
 //!
-//! The members of a contained job have no tracer. The FUSE server completes their writes instead (`proxies::whole_writes`).
+//! The members of a contained job have no tracer. The proxies complete their writes instead (`proxies::whole_writes`).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! Makes `open` with `O_NOFOLLOW` work on the `/proc/PID` entries that afield implements as symlinks
-//! (`fs::proc`).
+//! (`fuse_server::proc`).
 //!
 //! Such an `open` fails on a symlink, so afield uses ptrace to repeat the call without `O_NOFOLLOW`. With
 //! `O_PATH`, the first attempt opens the symlink itself, and afield closes that descriptor before retrying.

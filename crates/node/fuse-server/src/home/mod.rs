@@ -1,4 +1,4 @@
-//! The FUSE driver for home's tree: a shell around the [file client](afield_file_client).
+//! Serves home's tree, as a shell around the [file client](afield_file_client).
 //!
 //! The client decides what is cached and when home is asked. This module answers its questions about guests, and
 //! first takes the requests for which the node presents something else than home's file: cgroup limits, a guest's
@@ -42,7 +42,7 @@ pub(super) use self::driving::{Sending, answer_locally, send_held, start, step};
 pub use self::forgets::forget;
 pub(super) use self::replies::replied;
 
-/// The FUSE driver for home's file tree.
+/// Serves home's file tree.
 #[derive(Debug, Default)]
 pub struct Home {
     sender: driving::Sender,

@@ -75,11 +75,10 @@ pub(crate) fn create(
             calls.complete(call, &reply);
         },
     ));
-    let operation = (HandleOp::Make, ends[0]);
     let send = |id| {
         Operation {
             data: &request,
-            ..Operation::for_call(operation.0, operation.1)
+            ..Operation::for_call(HandleOp::Make, ends[0])
         }
         .send(&calls.proxies, call.pid, id)
     };

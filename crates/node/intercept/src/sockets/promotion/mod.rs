@@ -27,7 +27,7 @@
 //! - A file that a guest opened through FUSE is reopened at home by the same steps, so that all its holders
 //!   share one offset.
 //! - A signalfd or `epoll` instance is refused, because guests could not use one at home.
-//! - A memfd becomes a file at home, which guests map in its place. [`afield_proxies`]
+//! - A memfd becomes a file at home, which guests map in its place. `proxies::mapped`
 //!   explains how that memory stays coherent.
 //!
 //! The same steps, except the third, substitute a socket of the node for one at home.
