@@ -21,23 +21,9 @@
 //! Only data travels upward: a session's `Event`s, the event loop of a new session, a migration's `LeftHome`,
 //! and requests to the main thread.
 //!
-//! # Lock order
-//!
-//! Where these locks are nested, they are taken from left to right:
-//!
-//! - A deputy's `incoming`, the session's deputy table, a job's totals, a deputy's `status`, its `tally`.
-//! - A job's totals, its `paths`.
-//! - The deputy table, then any one of: the ended jobs, the stream table, the event journal.
-//! - A deputy's `status`, then any one of: its `outgoing`, the pending unlocks, the killed deputies.
-//! - The `status` of a child that is not registered yet, its parent's `status`.
-//! - The pending requests, the id of a thread that waits for a file lock.
-//! - The node instances that are starting, the idle instances, the table of session slots, one slot, that
-//!   session's deputy table. A slot's `connecting` lock is taken before all of these.
+//! # Locks
 //!
 //! The announced mounts and the load cache stay locked during calls to the node.
-//!
-//! Sending to a node locks the stream table, the watched processes and the file coherence state. A thread
-//! that holds one of those three locks must not send, or it could deadlock.
 
 mod connect;
 mod dispatch;

@@ -16,7 +16,7 @@ use afield_link::wire::{CallReply, HandleReply};
 use afield_linux::{Errno, Pid};
 use afield_proto::channel::{self, ChannelError};
 use afield_proto::messages::FromDeputy;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use zerocopy::IntoBytes;
 
@@ -33,7 +33,7 @@ use crate::signals::Signals;
 pub(crate) struct Channel {
     socket: OwnedFd,
     /// Keeps frames from interleaving, and a reply from overtaking a signal that the deputy has already dequeued.
-    send_lock: Mutex<()>,
+    send_lock: Mutex<(), rank::AgentChannel>,
     /// An eventfd that the deputy increments before it reads signals or epoll events from the kernel. The
     /// increment makes the agent wait until the deputy has forwarded what it read. Otherwise the agent could
     /// deliver later events to the guest first.

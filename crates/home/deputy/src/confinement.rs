@@ -18,7 +18,7 @@ use afield_link::frame::{Frame, Kind};
 use afield_link::identity::Anchor;
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::View;
 use rustix::fs::{self, FileType, OFlags};
 use zerocopy::FromBytes;
@@ -33,7 +33,7 @@ const ADDRESSES_MAX: usize = 1024;
 
 /// The deputy's confinement state, or `None` if it is not confined. Children inherit it, like Landlock's
 /// rules. Only the main thread locks it, so it is never locked during a fork.
-static STATE: Mutex<Option<State>> = Mutex::new(None);
+static STATE: Mutex<Option<State>, rank::DeputyCall> = Mutex::new(None);
 
 /// Whether this deputy's job has access limits or other isolation settings. Worker threads read this flag
 /// because only the main thread may lock `STATE`.

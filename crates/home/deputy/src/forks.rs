@@ -64,6 +64,7 @@ impl Deputy {
             Ok(Forked::Child) => {
                 // These lock guards belong to the parent.
                 std::mem::forget((alone, sending));
+                afield_sync::forget_held_locks();
                 let channel = process::adopt(childs.as_raw_fd());
                 let mut keep: Vec<_> = inventory.iter().map(|handle| handle.number).collect();
                 keep.push(channel.as_raw_fd());

@@ -29,17 +29,6 @@
 //! | `mirror` | making the guest's open files visible at home |
 //! | `forks` | child deputies |
 //! | [`restore`] | turning into the program when the guest migrates home |
-//!
-//! # Lock order
-//!
-//! - Quiesce the workers before locking the channel. A fork that bypasses the C library does both, so that no
-//!   worker runs during the fork.
-//! - Lock the table of files with record locks before the channel.
-//! - Lock the channel before any one of these: the handle table, the watched descriptors, the dispositions
-//!   or the children.
-//!
-//! Do not send to the agent while the handle table or the watched descriptors are locked. A send first
-//! forwards pending signals and readiness events, which needs those locks.
 
 mod caller_group;
 mod calls;

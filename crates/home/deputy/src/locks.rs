@@ -13,7 +13,7 @@ use afield_home_sys::{object, process};
 use afield_linux::Errno;
 use afield_linux::proc::FdInfo;
 use afield_proto::messages::{FromDeputy, LockRecord, LockRequest};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::channel::Channel;
 use crate::open_files::OpenFiles;
@@ -23,7 +23,7 @@ use crate::workers::{Worker, Workers};
 /// ID and access mode, and stay open after an unlock.
 #[derive(Debug, Default)]
 pub struct RecordLocks {
-    files: Mutex<HashMap<(u64, u32), Arc<OwnedFd>>>,
+    files: Mutex<HashMap<(u64, u32), Arc<OwnedFd>>, rank::DeputyCall>,
 }
 
 impl RecordLocks {

@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 use afield_home_sys::stream::{ready_for, watched_events};
 use afield_link::wire::{NODE_HANDLE, reply_flags};
 use afield_proto::messages::FromDeputy;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::event::{PollFlags, Timespec, epoll};
 
 use crate::move_to_high_fd;
@@ -32,7 +32,7 @@ const EVENTS: usize = 64;
 pub struct Readiness {
     /// The epoll instance, created on the first poll because most guests never poll a file at home.
     epoll: OnceLock<OwnedFd>,
-    watched: Mutex<Watched>,
+    watched: Mutex<Watched, rank::DeputyEvents>,
     /// The IDs of the guest's sockets that the deputy does not poll, because the agent polls them.
     delegated: Mutex<HashSet<u64>>,
 }

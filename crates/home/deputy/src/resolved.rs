@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::high_fds::move_to_high_fd;
 
@@ -14,7 +14,7 @@ pub(crate) type ResolvedPath = (OwnedFd, Option<Vec<u8>>);
 /// `O_PATH` descriptors for the path arguments of the guest's unanswered system calls, by request id. The
 /// agent opened the descriptors after checking the job's access rules.
 #[derive(Debug, Default)]
-pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>>);
+pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>, rank::DeputyEvents>);
 
 impl ResolvedPaths {
     pub(crate) fn add(&self, id: u64, file: OwnedFd, name: Option<Vec<u8>>) {

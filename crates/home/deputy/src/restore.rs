@@ -76,6 +76,7 @@ impl Restore {
             if let Ok(Forked::Child) = forked {
                 // These lock guards belong to the parent.
                 std::mem::forget(alone);
+                afield_sync::forget_held_locks();
             }
             forked
         };

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use afield_linux::Pid;
 use afield_rerun::EffectJournal;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::children::Children;
@@ -40,7 +40,7 @@ pub(crate) struct User {
     root: Option<RootJob>,
     terminal: Option<Arc<Terminal>>,
     /// Standard error after the guest has closed it, and the time of that.
-    closed_stderr: Mutex<Option<(Instant, Arc<OwnedFd>)>>,
+    closed_stderr: Mutex<Option<(Instant, Arc<OwnedFd>)>, rank::DeputyEvents>,
     stderr_linger: Mutex<Duration>,
     /// Set once the latest notice that had to wait has been printed.
     delayed_notice: Mutex<Option<Arc<OnceLock<()>>>>,

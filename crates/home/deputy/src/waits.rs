@@ -14,7 +14,7 @@ use afield_home_sys::process;
 use afield_home_sys::signals::INFO_BYTES;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::FromDeputy;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::channel::Channel;
 use crate::children::{Children, put_usage};
@@ -155,7 +155,7 @@ pub(crate) fn begin_wait(
         WaitOutcome::Result(result) => return channel.answer_call(id, result, &wait.call),
         WaitOutcome::Ended(result, pid) if children.is_usage_pending(pid) => {
             // The main thread receives the usage report, so it must not block waiting for it.
-            let wait = Arc::new(<Mutex<_>>::new(wait));
+            let wait = Arc::new(<Mutex<_, rank::DeputyCall>>::new(wait));
             let own = Arc::clone(&wait);
             let work = {
                 let (channel, children) = (Arc::clone(channel), Arc::clone(children));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
 use afield_linux::{Errno, Pid};
-use afield_sync::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use afield_sync::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, rank};
 
 /// Stack size of a worker thread. Its deepest call chain is sending a reply.
 const STACK_BYTES: usize = 64 << 10;
@@ -32,12 +32,12 @@ struct Task {
 /// The deputy's pool of worker threads and their task queue.
 #[derive(Default)]
 pub struct Workers {
-    queue: Mutex<Queue>,
+    queue: Mutex<Queue, rank::WorkerQueue>,
     arrived: Condvar,
     /// Number of spawned threads that have not yet entered the worker loop.
     starting: AtomicU32,
     /// Each worker holds this for reading, except while it is blocked in a system call.
-    quiesce_lock: RwLock<()>,
+    quiesce_lock: RwLock<(), rank::WorkerGate>,
 }
 
 #[derive(Default)]

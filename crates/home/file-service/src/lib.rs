@@ -15,20 +15,6 @@
 //!
 //! Under `--own`, a new file's birth time can be two seconds too early, and `inotify` at home reports names
 //! like `#1234`. `files.shortcuts_off = ["spare-inodes"]` prevents both.
-//!
-//! # Lock order
-//!
-//! - Lock an open directory's listing, or the table of cgroup placeholders, before the inode table.
-//! - Within the inode table, lock `by_identity`, then `by_id`, then an inode's parent and name, then
-//!   `by_directory`.
-//! - Lock `by_identity` and `by_id` before an inode's `descriptor`.
-//! - Lock `Coherence::state` before the mount change monitor.
-//! - To test whether a file has writers, take the read-write lock that suspends such tests before the mutex
-//!   that serializes them.
-//! - Lock a prefetcher's state before the global history of file accesses.
-//!
-//! Never send to a node while holding `Coherence::state`. Sending takes that lock to collect invalidations,
-//! and would deadlock.
 
 #[cfg(test)]
 #[macro_use(test)]

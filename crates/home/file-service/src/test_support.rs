@@ -6,15 +6,15 @@
 
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-use afield_sync::{Mutex, MutexGuard};
-
+/// It has no rank, because tests take it both around and within the service's locks.
 static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
 /// Keeps tests from spawning programs until the guard is dropped.
 pub fn spawn_lock() -> MutexGuard<'static, ()> {
-    SPAWN_LOCK.lock()
+    SPAWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Spawns a program and returns once it has called `execve`.

@@ -2,9 +2,9 @@
 //!
 //! Both run inside the agent, and reach nodes only through [`Cluster`].
 //!
-//! # Lock order
+//! # Locks
 //!
-//! No locks are nested, and none is held during a call to [`Cluster`].
+//! No lock is held during a call to [`Cluster`].
 
 mod freezer;
 mod queue;

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use afield_file_service::chain::{Chain, Next, Result, WeakChain};
 use afield_linux::Pid;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::{Access, Guard, View};
 use rustix::io::Errno;
 
@@ -46,7 +46,7 @@ pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
 /// private `/tmp`, encryption and copy-on-write. Calls with the same settings share the layers, so that a job
 /// can use several nodes.
 fn shared_layers(view: &View) -> io::Result<Chain> {
-    static IN_USE: Mutex<Vec<(View, WeakChain)>> = Mutex::new(Vec::new());
+    static IN_USE: Mutex<Vec<(View, WeakChain)>, rank::ScratchStores> = Mutex::new(Vec::new());
     let mut in_use = IN_USE.lock();
     in_use.retain(|(_, chain)| chain.upgrade().is_some());
     // Rules are added when a job moves to a restricted node.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use afield_file_service::chain::{File, Object, Result};
 use afield_scratch::journal::FileId;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::io::Errno;
 
 /// Identifies a file by its mount ID and its inode.
@@ -82,7 +82,7 @@ pub(crate) trait Located: Object + Sized {
 /// The encrypted or copy-on-write files that are in use, by mount and inode, so that all lookups of one inode
 /// return the same object.
 #[derive(Debug)]
-pub(crate) struct Table<T>(Mutex<HashMap<Key, Weak<T>>>);
+pub(crate) struct Table<T>(Mutex<HashMap<Key, Weak<T>>, rank::LayerInodes>);
 
 impl<T: Located> Table<T> {
     pub fn new() -> Self {

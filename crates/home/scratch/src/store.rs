@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_sync::{RwLock, RwLockReadGuard};
+use afield_sync::{RwLock, RwLockReadGuard, rank};
 use rustix::fs::{FallocateFlags, Mode, OFlags, Statx};
 use rustix::io::{self, Errno};
 
@@ -49,7 +49,7 @@ pub struct ScratchStore {
     /// Home's root directory.
     pub(crate) home: Item,
     pub(crate) journal_file: File,
-    journal: RwLock<CopyJournal>,
+    journal: RwLock<CopyJournal, rank::ScratchJournal>,
     next_number: AtomicU64,
     /// The size of the reserve, or `u64::MAX` if none is maintained.
     reserved_bytes: AtomicU64,

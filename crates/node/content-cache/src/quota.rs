@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
 
@@ -52,7 +52,7 @@ pub struct CacheQuota {
     total: File,
     /// Keeps this process's threads from updating the disk cache concurrently. The cache's file lock excludes
     /// only other processes, because the threads share one open file description.
-    threads: Mutex<()>,
+    threads: Mutex<(), rank::CacheQuota>,
     pub most_bytes: u64,
 }
 
@@ -79,7 +79,8 @@ impl CacheQuota {
 
     /// Blocks until the caller has exclusive access for adding data to the disk cache.
     pub fn lock(&self) -> io::Result<QuotaGuard<'_>> {
-        let turn = self.threads.lock();
+        // A home's quota is locked under that of all homes.
+        let turn = self.threads.lock_nested();
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
         let mut bytes = [0; 8];
         let mut locked = QuotaGuard {

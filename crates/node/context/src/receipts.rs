@@ -10,7 +10,7 @@ use afield_guests::status::name_of;
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
 use afield_linux::Pid;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use afield_undelivered::format::{Outcome, Position};
 use afield_undelivered::ledger::Ledger;
 use afield_undelivered::now_ms;
@@ -41,8 +41,8 @@ pub struct Receipts {
     is_closed: AtomicBool,
     /// Counts periods down after a rename. Until it is zero, questions cover all targets.
     renames: AtomicUsize,
-    /// Held while a write or a request is recorded and sent. Taken before `ledger`.
-    order: Mutex<()>,
+    /// Held while a write or a request is recorded and sent.
+    order: Mutex<(), rank::ReceiptOrder>,
     answers: Arc<Answers>,
     jobs: Mutex<HashMap<Pid, Arc<Job>>>,
     /// The paths that home has given, by handle. Taken after `ledger`.
@@ -52,7 +52,7 @@ pub struct Receipts {
 /// The state that home's answers need.
 #[derive(Debug, Default)]
 struct Answers {
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<Ledger, rank::Ledger>,
     outstanding: AtomicUsize,
     /// Counts the calls of [`Receipts::doubt`].
     doubts: AtomicUsize,

@@ -13,7 +13,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 /// A connected home is never silent for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -54,7 +54,7 @@ impl Budget {
 #[derive(Debug, Default)]
 pub struct Spool {
     is_open: AtomicBool,
-    budget: Mutex<Budget>,
+    budget: Mutex<Budget, rank::SpoolBudget>,
     has_refused: AtomicBool,
     /// How much more the disk can keep, and whether a write has needed more since that last grew.
     disk_room: Mutex<(usize, bool)>,

@@ -22,7 +22,7 @@ use afield_guests::sys::signals;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
 use afield_linux::{Pid, pidfd, proc};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_tree::Tree;
 use afield_undelivered::directory::{Claim, Directory};
 use afield_undelivered::format::Header;
@@ -147,7 +147,7 @@ pub struct Keeper {
     bytes_max: u64,
     /// Whether home has yet to be notified of a new file.
     has_news: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<State, rank::Keeper>,
 }
 
 impl Keeper {

@@ -17,12 +17,9 @@
 //! * [`stored`] and `housekeeping`: what the node stores for homes, and its eviction.
 //! * `migration`: moves guests to and from other nodes.
 //!
-//! # Lock order
+//! # Locks
 //!
-//! Where these locks are nested, they are taken from left to right:
-//!
-//! - The process-wide journal's mutex, the journal's file lock.
-//! - The guest table, then either the table of parents and children or the list of mount points.
+//! The journal's mutex is taken before its file lock.
 
 pub mod admission;
 mod autogroups;

@@ -18,7 +18,7 @@ use afield_linux::{Errno, Pid, pidfd};
 use afield_proxies::Handles;
 use afield_rpc::Answer;
 use afield_sync::mpsc::{Sender, sync_channel};
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use afield_trace::{Order, died};
 use tracing::debug;
 
@@ -84,7 +84,7 @@ pub struct Spawner {
     starting: Mutex<HashSet<Pid>>,
     started: Condvar,
     /// Held while a guest's CPUs are chosen, so that two guests do not get the same.
-    choosing_cpus: Mutex<()>,
+    choosing_cpus: Mutex<(), rank::CpuChoice>,
     supervisor: Arc<SupervisorState>,
     files: Arc<FuseServer>,
     limits: Limits,

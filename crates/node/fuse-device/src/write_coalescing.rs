@@ -12,7 +12,7 @@ use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest, write_flag};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::WireError;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use zerocopy::FromBytes;
 
 /// Size of the headers that precede the data in a write request.
@@ -30,7 +30,7 @@ const COALESCED_BYTES_MAX: usize = 64 << 10;
 /// Merges small consecutive writes to a file into a single FUSE request to home.
 #[derive(Debug, Default)]
 pub struct WriteCoalescer {
-    last: Mutex<Option<Last>>,
+    last: Mutex<Option<Last>, rank::WriteCoalescer>,
 }
 
 #[derive(Debug)]

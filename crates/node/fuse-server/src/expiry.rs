@@ -13,12 +13,12 @@ use afield_fuse_device::kernel_cache::Invalidation;
 use afield_fuse_device::tables::HashMap;
 use afield_guests::Guests;
 use afield_linux::Pid;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 #[derive(Debug)]
 pub(super) struct Expiry {
     /// The threads whose latest request is a lookup, by ID in the sandbox, each with a hash of its entry.
-    lookups: Mutex<HashMap<Pid, u64>>,
+    lookups: Mutex<HashMap<Pid, u64>, rank::FuseTable>,
     hasher: RandomState,
     /// Tests set this to get the behavior of kernels before Linux 6.2.
     always_drops: bool,

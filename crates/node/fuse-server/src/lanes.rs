@@ -8,7 +8,7 @@ use afield_file_client::request::Request;
 use afield_fuse_device::{HANDLE, RESERVED_BITS};
 use afield_linux::Pid;
 use afield_meter::LockTime;
-use afield_sync::{Mutex, RwLock};
+use afield_sync::{Mutex, RwLock, rank};
 
 pub const LANES: usize = 16;
 
@@ -20,7 +20,7 @@ static LANE_TIMES: [LockTime; LANES] = lane_times!(1 2 3 4 5 6 7 8 9 10 11 12 13
 static ALONE_TIME: LockTime = LockTime::new("ordered file requests");
 
 #[derive(Debug, Default)]
-pub struct Lanes(RwLock<[Mutex<()>; LANES]>);
+pub struct Lanes(RwLock<[Mutex<(), rank::Lane>; LANES], rank::AllLanes>);
 
 impl Lanes {
     /// Calls `serve` in a lane, or else while no other request is served.

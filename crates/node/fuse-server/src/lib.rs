@@ -74,18 +74,6 @@
 //! A file system reports the device number of the enclosing one if it was mounted during the job, or is
 //! beyond the first 63. So do btrfs subvolumes that are not mount points, and all file systems on nodes
 //! before Linux 6.2.
-//!
-//! # Lock order
-//!
-//! Nested locks must be taken in this order. Module names are relative to `fs`.
-//!
-//! - The `lanes` of FUSE requests or the lock for delivering frames, then any lock needed for that.
-//! - The lock for sending file requests, then the retained files' state, then the file client. No other lock is taken
-//!   while the client is locked.
-//! - `order`, `closed_at`, then `state`, all in `handles::streams::flow`. `order` stays locked during a send, so that
-//!   home receives a stream's operations in order.
-//! - The lock for merging consecutive writes, then the lock for sending to home.
-//! - The table of guests, then `points` in `mount_points`, then `made` in the same module.
 
 mod barrier;
 mod call_kind;

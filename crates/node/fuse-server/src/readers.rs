@@ -21,7 +21,7 @@ use afield_fuse_device::turns::{Ticket, Turns};
 use afield_fuse_device::{REQUEST_BYTES, RESERVED_BITS};
 use afield_linux::{Errno, Limit};
 use afield_proxies::Outcome;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::io::Result;
 use tracing::debug;
 
@@ -49,7 +49,7 @@ pub(super) struct Readers {
     /// The number of further readers that may inspect a guest. That can cause a request, so one reader must stay free.
     inspectors: AtomicUsize,
     /// The buffer of [`drain_batch`].
-    buffer: Mutex<Vec<u8>>,
+    buffer: Mutex<Vec<u8>, rank::DrainBuffer>,
 }
 
 impl Default for Readers {

@@ -12,7 +12,7 @@ use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_link::wire::Descriptor;
 use afield_linux::Pid;
 use afield_proxies::Proxies;
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use afield_tree::Tree;
 
 use crate::{
@@ -61,7 +61,7 @@ pub struct FuseServer {
     pub(crate) inspections: deferred::InspectionResults,
     pub(crate) programs: programs::Programs,
     /// Held while a frame from home is handled; see [`delivery::Delivery`].
-    pub(crate) delivery: Mutex<delivery::Delays>,
+    pub(crate) delivery: Mutex<delivery::Delays, rank::Delivery>,
     pub(crate) delay_ended: Condvar,
     pub(crate) barrier: barrier::Barrier,
     pub(crate) expiry: expiry::Expiry,

@@ -10,14 +10,9 @@
 //! * [`quota`]: the limit on a home's guests across all its connections.
 //! * [`sys`]: memory, signals, threads and other kernel interfaces that no library wraps.
 //!
-//! # Lock order
+//! # Locks
 //!
-//! This crate exposes three kinds of lock. None is reentrant.
-//!
-//! * A job's history is locked first. The other two are never nested.
-//! * The guest table has a lock. Its holder must access the table through the lock guard only.
-//! * Each seccomp listener has a lock that delays answers to its notifications. The holder must not answer
-//!   one itself, or pin a call.
+//! The holder of a seccomp listener's lock, which delays the answers to its notifications, must not answer one itself, or pin a call.
 
 pub mod calls;
 pub mod contained;

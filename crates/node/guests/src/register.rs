@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 
 use afield_linux::proc::Status;
 use afield_linux::{Pid, pidfd};
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 
 use crate::descriptors::Descriptor;
 
@@ -234,7 +234,7 @@ pub struct GuestThread {
 /// The guest registry and its lock. The lock is held only for lookups, never across a blocking system call.
 #[derive(Debug, Default)]
 pub struct Guests {
-    register: Mutex<Registry>,
+    register: Mutex<Registry, rank::GuestTable>,
     pub(crate) members: crate::contained::Members,
 }
 

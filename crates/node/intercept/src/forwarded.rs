@@ -18,7 +18,7 @@ use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
 use afield_proxies::{Operation, Proxies};
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use afield_trace::{Handle, Order};
 use afield_tree::Tree;
 use tracing::debug;
@@ -45,7 +45,7 @@ pub struct Calls {
     /// Task queue of the thread that accesses guest memory.
     memory: Queue<MemoryTask>,
     /// The system calls that await home's reply. The key is the id that the reply will carry.
-    calls: Mutex<HashMap<u64, Call>>,
+    calls: Mutex<HashMap<u64, Call>, rank::ForwardedCalls>,
     /// The id most recently given to a forwarded call, by which home's reply is matched to it.
     last_id: AtomicU64,
     /// Set once any guest has armed a timer.

@@ -72,16 +72,6 @@
 //! named files in this way. `readlink` shows the former path and ` (deleted)` after a process at home has
 //! renamed the file. ACLs, `inotify` and socket addresses fail with `EOPNOTSUPP` if their path reaches a
 //! descriptor only through another link or `..`.
-//!
-//! # Lock order
-//!
-//! Where these locks are nested, they are taken from left to right:
-//!
-//! - The lock that orders reports of exits and waits, then any one of: the table of parents and children, the
-//!   forwarded calls, the FUSE server's cache coherence state, the writer of the connection to home.
-//! - The guest table, the table of parents and children.
-//!
-//! A promotion locks several seccomp listeners at once; only one promotion runs at a time.
 
 mod affinity;
 mod async_reads;

@@ -25,7 +25,7 @@ use afield_link::wire::CallContext;
 use afield_linux::Errno;
 use afield_linux::arch::{AUDIT_ARCH, Call};
 use afield_meter::LockTime;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_trace::BlockedThread;
 use tracing::{debug, warn};
 
@@ -64,7 +64,7 @@ struct SyscallSupervisor {
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     is_spread: bool,
     /// Locked while a call is handled. [Independent](independent_handler) calls do not need it.
-    forwarder: Mutex<Forwarder>,
+    forwarder: Mutex<Forwarder, rank::CallForwarder>,
     receivers: Receivers,
 }
 

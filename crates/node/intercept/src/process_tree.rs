@@ -20,7 +20,7 @@ use std::collections::{HashMap, VecDeque};
 
 use afield_link::wire::Usage;
 use afield_linux::Pid;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 
 /// The parent-child relationships among the guests in one sandbox.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub struct SharedProcessTree {
     /// A lock that keeps messages to home about guests' child processes in order. It is held from reaping a
     /// child until home has been notified, and while forwarding `wait4` or `waitid`. The thread that receives
     /// home's messages must not take this lock.
-    order: Mutex<()>,
+    order: Mutex<(), rank::ExitOrder>,
 }
 
 impl SharedProcessTree {

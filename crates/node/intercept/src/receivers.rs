@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use afield_guests::sys::seccomp::{Listener, Received};
 use afield_meter::LockTime;
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 
 static RECEIVING_TIME: LockTime = LockTime::new("receiving calls");
 
 pub(crate) struct Receivers {
     state: Mutex<State>,
     /// Held from finding a call until it is received, since a second thread would block.
-    receiving: Mutex<()>,
+    receiving: Mutex<(), rank::SupervisorTable>,
     wanted: Condvar,
     threads_max: usize,
 }

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 /// The sysctl that sets the id of the next System V shared memory segment. It applies to the IPC namespace of
 /// the process that opens the file.
@@ -45,7 +45,7 @@ pub fn open() -> io::Result<OwnedFd> {
 /// Assigns random ids to guests' System V shared memory segments.
 #[derive(Debug)]
 pub struct Segments {
-    next: Mutex<Option<File>>,
+    next: Mutex<Option<File>, rank::SupervisorTable>,
 }
 
 impl Segments {

@@ -49,7 +49,7 @@ use afield_context::threads::{Queue, Task};
 use afield_context::tracer::TracerQueue;
 use afield_fuse_device::HANDLE;
 use afield_link::frame::Kind;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_tree::Tree;
 
 use crate::pending::PendingOperation;
@@ -87,7 +87,7 @@ pub struct Proxies {
     special: SpecialFiles,
     fdinfo: fdinfo::Snapshots,
     /// The FUSE requests that await a deputy's reply, by request ID.
-    operations: Mutex<HashMap<u64, PendingOperation>>,
+    operations: Mutex<HashMap<u64, PendingOperation>, rank::ProxyOperations>,
 }
 
 impl Proxies {

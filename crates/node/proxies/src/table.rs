@@ -13,7 +13,7 @@ use afield_guests::descriptors::Descriptor;
 use afield_guests::sys::signals;
 use afield_link::wire::{HandleReply, INHERITED_EPOLL, Inherited, NODE_HANDLE, reply_flags, tty_signals};
 use afield_linux::Pid;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 
 use crate::closing::DescriptorScanner;
 use crate::editing::Editors;
@@ -184,7 +184,7 @@ pub struct Handles {
     known: Mutex<HashMap<u64, ObjectState>>,
     /// The handles of the files and sockets at home that a starting or arriving guest inherits. They must
     /// stay in `known` even while the guest has no descriptors for them yet.
-    inherited: Mutex<Vec<u64>>,
+    inherited: Mutex<Vec<u64>, rank::InheritedHandles>,
     /// The FUSE poll handles that await a wake-up, keyed by the handle of the polled file or socket.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
     /// The pids of the guests that have polled each file or socket, by handle. When the file or socket

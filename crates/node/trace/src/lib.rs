@@ -47,10 +47,10 @@
 //! | hard limits above those of the agent or the node | They are reduced to those. |
 //! | owner ids above 65535, on a node with subordinate ids | An unprivileged user sees 65534. |
 //!
-//! # Lock order
+//! # Locks
 //!
-//! This crate's mutexes are not nested within each other. Callbacks for injected system calls run, and are
-//! dropped, after the mutex that stores them is released, because they may call back into the tracer.
+//! Callbacks for injected system calls run, and are dropped, after the mutex that stores them is released, because they may call
+//! back into the tracer.
 
 mod attached;
 mod buffers;

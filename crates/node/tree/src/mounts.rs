@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_link::wire::{DeviceNumbers, MountPoint};
 use afield_linux::Pid;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use serde::{Deserialize, Serialize};
 
 /// The IDs that the node's kernel has assigned to the mounts of home's file systems.
@@ -28,7 +28,7 @@ pub const MOUNT_HELPER: Pid = Pid::new(2);
 #[derive(Debug, Default)]
 pub struct MountPoints {
     /// The mount points of home's file systems, with the root mount last.
-    points: Mutex<Vec<MountPoint>>,
+    points: Mutex<Vec<MountPoint>, rank::MountPoints>,
     made: Mutex<MountIds>,
     /// The IDs that those mounts have in the namespaces of contained jobs.
     copies: Mutex<Vec<u64>>,

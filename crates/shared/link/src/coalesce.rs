@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_meter::LockTime;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
@@ -34,8 +34,8 @@ static SENDING_TIME: LockTime = LockTime::new("sending file requests");
 pub struct Coalescer {
     /// Whether frames are held or being sent. Modified only under the `state` lock.
     has_frames: AtomicBool,
-    /// Held while frames are sent, so that no other frame overtakes them. Locked before `state`.
-    sending: Mutex<()>,
+    /// Held while frames are sent, so that no other frame overtakes them.
+    sending: Mutex<(), rank::LinkSending>,
     state: Mutex<State>,
     /// Wakes the background thread. Most frames leave with another one, and then cost no wake-up. Set under `state`.
     timer: OnceLock<OwnedFd>,

@@ -30,18 +30,10 @@
 //! Ordering is the link's central guarantee. Both ends send frames in the order in which events occurred and
 //! handle them in arrival order. Coherence (earlier writes are seen first) depends on this.
 //!
-//! # Lock order
+//! # Locks
 //!
-//! Where these locks are nested, they are taken from left to right:
-//!
-//! - Writing: the frame held back for coalescing, the carrier's state (on a Unix socket, the write lock), the
-//!   TLS connection.
-//! - Reading: the reader that threads share, the carrier's read buffer, the TLS input buffer, the TLS
-//!   connection. The carrier's state also comes after its read buffer.
-//!
-//! The callback that generates `piggyback` updates runs with the carrier's state or the write lock held. It
-//! must not write to the link, and no thread may write to the link while it holds a lock that the callback
-//! takes.
+//! The callback that generates `piggyback` updates runs with the link locked. It must not write to the link, and no thread may
+//! write to the link while it holds a lock that the callback takes. [`afield_sync::rank`] lists those locks.
 
 pub mod byte_stream;
 pub mod carrier;

@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use afield_meter::LockTime;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 use rustix::io::Errno;
 
@@ -37,7 +37,7 @@ pub enum Next<T> {
 /// A link's reading half, shared by threads.
 #[derive(Debug)]
 pub struct SharedReader {
-    reader: Mutex<Reader>,
+    reader: Mutex<Reader, rank::LinkReader>,
     carrier: Option<Carrier>,
     epoll: OwnedFd,
     /// Eventfd that wakes one of the threads waiting to read the link. It is needed because data that is

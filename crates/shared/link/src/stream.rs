@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_rpc::stages::{Stage, mark};
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
@@ -308,7 +308,7 @@ impl Direct {
 struct WriterShared {
     socket: Arc<Socket>,
     /// Held while a frame is written, so that frames never interleave.
-    write_lock: Mutex<()>,
+    write_lock: Mutex<(), rank::LinkState>,
     /// Hook that supplies pending updates, such as cache invalidations, to send before each frame.
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frames that are written before any other.

@@ -25,11 +25,9 @@
 //! | the server is gone | [`CallError::Connection`]; the operation's [`Semantics`] say whether the caller may repeat it |
 //! | the client is gone | the connection ends, and replies are dropped |
 //!
-//! # Lock order
+//! # Locks
 //!
-//! An endpoint's state and a pending call's result slot are not locked together. The endpoint collects
-//! outgoing messages and completed calls under its lock, and releases it before it sends the messages or runs
-//! the continuations. A continuation may therefore use the endpoint again.
+//! An endpoint releases its lock before it sends messages or runs continuations. A continuation may therefore use the endpoint again.
 
 #[cfg(test)]
 extern crate self as afield_rpc;

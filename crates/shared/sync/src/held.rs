@@ -1,9 +1,9 @@
 //! The record of the ranks that a thread holds. It exists only in debug builds.
 
 #[cfg(debug_assertions)]
-pub(crate) use checked::Held;
+pub(crate) use checked::{Held, forget_all};
 #[cfg(not(debug_assertions))]
-pub(crate) use unchecked::Held;
+pub(crate) use unchecked::{Held, forget_all};
 
 /// Which of the thread's locks conflict with a new one.
 #[derive(Clone, Copy)]
@@ -22,61 +22,58 @@ mod checked {
     use super::Conflicts;
     use crate::rank::NAMES;
 
-    /// The locks of one rank that a thread holds.
-    struct Slot {
-        count: Cell<u32>,
-        /// Where the first of them was taken.
-        taken_at: Cell<Option<&'static Location<'static>>>,
+    /// More locks than a thread ever holds, apart from those of one rank. Any further ones are checked, but not recorded.
+    const DEPTH_MAX: usize = 16;
+
+    #[derive(Clone, Copy)]
+    struct Entry {
+        position: usize,
+        taken_at: &'static Location<'static>,
     }
 
     thread_local! {
         /// Needs no allocation and no destructor, so it also works after `fork` and while a thread exits.
-        static SLOTS: [Slot; NAMES.len()] = const {
-            [const { Slot { count: Cell::new(0), taken_at: Cell::new(None) } }; NAMES.len()]
-        };
+        static ENTRIES: [Cell<Option<Entry>>; DEPTH_MAX] = const { [const { Cell::new(None) }; DEPTH_MAX] };
     }
 
     /// The thread's record of one lock, until it is dropped.
-    pub(crate) struct Held(usize);
+    pub(crate) struct Held(Option<usize>);
 
     impl Held {
         #[track_caller]
         pub(crate) fn new(position: usize, conflicts: Conflicts) -> Self {
-            let here = Location::caller();
-            let first = match conflicts {
+            let taken_at = Location::caller();
+            let first_conflict = match conflicts {
                 Conflicts::SameOrLater => position,
                 Conflicts::Later => position + 1,
                 Conflicts::None => NAMES.len(),
             };
 
-            SLOTS.with(|slots| {
-                for (slot, name) in slots[first..].iter().zip(&NAMES[first..]) {
-                    if let Some(there) = slot.taken_at.get() {
-                        panic!(
-                            "lock order: {here} takes rank {}, but {there} holds rank {name}",
-                            NAMES[position]
-                        );
-                    }
+            ENTRIES.with(|entries| {
+                let mut held = entries.iter().filter_map(Cell::get);
+                if let Some(other) = held.find(|other| other.position >= first_conflict) {
+                    panic!(
+                        "lock order: {taken_at} takes a lock of rank {}, while {} holds one of rank {}",
+                        NAMES[position], other.taken_at, NAMES[other.position]
+                    );
                 }
 
-                let slot = &slots[position];
-                if slot.count.replace(slot.count.get() + 1) == 0 {
-                    slot.taken_at.set(Some(here));
-                }
-            });
-            Self(position)
+                let free = entries.iter().position(|entry| entry.get().is_none());
+                Self(free.inspect(|index| entries[*index].set(Some(Entry { position, taken_at }))))
+            })
         }
     }
 
     impl Drop for Held {
         fn drop(&mut self) {
-            SLOTS.with(|slots| {
-                let slot = &slots[self.0];
-                if slot.count.replace(slot.count.get() - 1) == 1 {
-                    slot.taken_at.set(None);
-                }
-            });
+            if let Some(index) = self.0 {
+                ENTRIES.with(|entries| entries[index].set(None));
+            }
         }
+    }
+
+    pub(crate) fn forget_all() {
+        ENTRIES.with(|entries| entries.iter().for_each(|entry| entry.set(None)));
     }
 }
 
@@ -90,4 +87,6 @@ mod unchecked {
             Self
         }
     }
+
+    pub(crate) fn forget_all() {}
 }

@@ -22,6 +22,11 @@ use std::sync::atomic::{Ordering, fence};
 pub use mutex::{Condvar, Mutex, MutexGuard};
 pub use rw_lock::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+/// Removes all locks from the calling thread's record. A forked child calls this if it never releases the parent's locks.
+pub fn forget_held_locks() {
+    held::forget_all();
+}
+
 /// Like [`Arc::strong_count`], but the caller also sees what other threads did before they dropped their references.
 pub fn reference_count<T: ?Sized>(shared: &Arc<T>) -> usize {
     let count = Arc::strong_count(shared);

@@ -7,10 +7,10 @@ use std::sync::{self, PoisonError, TryLockError, WaitTimeoutResult};
 use std::time::Duration;
 
 use crate::held::{Conflicts, Held};
-use crate::rank::{Ordinary, Rank};
+use crate::rank::{Leaf, Rank};
 
 /// A [`std::sync::Mutex`] of rank `R`.
-pub struct Mutex<T, R = Ordinary> {
+pub struct Mutex<T, R = Leaf> {
     inner: sync::Mutex<T>,
     rank: PhantomData<R>,
 }

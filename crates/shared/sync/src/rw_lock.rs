@@ -6,10 +6,10 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{self, PoisonError};
 
 use crate::held::{Conflicts, Held};
-use crate::rank::{Ordinary, Rank};
+use crate::rank::{Leaf, Rank};
 
 /// A [`std::sync::RwLock`] of rank `R`. Readers follow the order too, because a waiting writer blocks new readers.
-pub struct RwLock<T, R = Ordinary> {
+pub struct RwLock<T, R = Leaf> {
     inner: sync::RwLock<T>,
     rank: PhantomData<R>,
 }
@@ -31,7 +31,18 @@ impl<T, R: Rank> RwLock<T, R> {
 
     #[cfg_attr(debug_assertions, track_caller)]
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
-        let _held = Held::new(R::POSITION, Conflicts::SameOrLater);
+        self.write_checked(Conflicts::SameOrLater)
+    }
+
+    /// The counterpart of [`Mutex::lock_nested`](crate::Mutex::lock_nested).
+    #[cfg_attr(debug_assertions, track_caller)]
+    pub fn write_nested(&self) -> RwLockWriteGuard<'_, T> {
+        self.write_checked(Conflicts::Later)
+    }
+
+    #[cfg_attr(debug_assertions, track_caller)]
+    fn write_checked(&self, conflicts: Conflicts) -> RwLockWriteGuard<'_, T> {
+        let _held = Held::new(R::POSITION, conflicts);
         let inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
         Guard { inner, _held }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use afield_proto::messages::RunRequest;
 use afield_proto::place::{Place, Shell};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::session::SessionError;
 use crate::session::table::Sessions;
@@ -21,9 +21,9 @@ const IDLE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 pub struct Instances {
     /// For each node, the number of reservations that keep it from being shut down as idle. Jobs hold one
     /// while they start, and `--spread` jobs while they run.
-    reservations: Mutex<HashMap<Shell, usize>>,
+    reservations: Mutex<HashMap<Shell, usize>, rank::StartingInstances>,
     /// The time at which each idle node became idle.
-    idle: Mutex<HashMap<Shell, Instant>>,
+    idle: Mutex<HashMap<Shell, Instant>, rank::IdleInstances>,
     /// The node of each starting job that needs devices, such as GPUs.
     ///
     /// Home closes its idle connections to these nodes. An idle connection can hold an allocation in a batch

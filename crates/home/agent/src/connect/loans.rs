@@ -10,7 +10,7 @@ use std::sync::Arc;
 use afield_dial::login::waiters::Requester;
 use afield_dial::nodes::NodeError;
 use afield_proto::messages::RunRequest;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::View;
 
 use super::views::is_single_use;
@@ -22,7 +22,7 @@ use crate::session::{Session, SessionError};
 const IDLE_SESSIONS_MAX: usize = 16;
 
 #[derive(Default)]
-pub(crate) struct Loans(Mutex<State>);
+pub(crate) struct Loans(Mutex<State, rank::Loans>);
 
 #[derive(Default)]
 struct State {

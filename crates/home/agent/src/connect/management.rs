@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::thread::spawn;
 use afield_proto::agents::{Management, is_among};
 use afield_proto::place::{Place, is_ssh};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Connections, MainRequest};
@@ -24,7 +24,7 @@ pub(crate) struct Configuration {
     current: Mutex<Arc<Options>>,
     /// The error from the last configuration reload, kept so that the same error is not logged again. The
     /// mutex is held throughout a reload.
-    mistake: Mutex<Option<String>>,
+    mistake: Mutex<Option<String>, rank::Configuration>,
 }
 
 impl Configuration {

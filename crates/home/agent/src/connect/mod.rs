@@ -26,8 +26,8 @@ use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
 use afield_proto::place::Place;
-use afield_sync::Mutex;
 use afield_sync::mpsc::{self, Sender, SyncSender};
+use afield_sync::{Mutex, rank};
 use afield_view::View;
 
 use self::activity::Activity;
@@ -82,7 +82,7 @@ pub(crate) struct Connections {
     pub pending_sessions: Arc<PendingSessions>,
     pub views: Views,
     loans: Loans,
-    private_tmps: Mutex<private_tmp::Reusable>,
+    private_tmps: Mutex<private_tmp::Reusable, rank::PrivateTmps>,
     pub instances: Instances,
     /// The clients that wait for a login to a node.
     pub logins: Logins,

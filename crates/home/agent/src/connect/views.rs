@@ -17,7 +17,7 @@ use afield_confine::grant::{Grant, Origin};
 use afield_linux::Pid;
 use afield_proto::messages::{RunRequest, SANDBOXES_MAX};
 use afield_proto::place::Place;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 
@@ -43,7 +43,7 @@ const JOB_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// access limits of untrusted nodes. Only jobs with equal settings share a connection to a node.
 #[derive(Default)]
 pub(crate) struct Views {
-    in_use: Mutex<InUse>,
+    in_use: Mutex<InUse, rank::ViewsInUse>,
     /// The access limits last read from a configuration file for each untrusted node. They stay in force when
     /// a client, such as `afield run`, supplies no configuration or an invalid one.
     grants: Mutex<HashMap<Place, Grant>>,

@@ -13,7 +13,7 @@ use afield_file_service::files::FileService;
 use afield_image::Image;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Pid, proc};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{Mode, OFlags};
 
 use super::{MoveError, UnusableFile};
@@ -169,7 +169,7 @@ pub(super) fn carry_removed_code(
 /// them.
 pub(super) struct Aliases {
     target: Arc<Session>,
-    ids: Mutex<Vec<u64>>,
+    ids: Mutex<Vec<u64>, rank::SessionTask>,
 }
 
 impl Aliases {

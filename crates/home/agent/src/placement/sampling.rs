@@ -16,8 +16,8 @@ use afield_proto::messages::{Capacity, RemoteProgress, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::{Cause, Count};
 use afield_sched::Sampler;
-use afield_sync::Mutex;
 use afield_sync::mpsc;
+use afield_sync::{Mutex, rank};
 
 use super::pool::{Pool, State};
 use crate::connect::Reservation;
@@ -33,7 +33,7 @@ const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// A pending attempt by the agent to connect to a node on behalf of a `--spread` job.
 struct NodeRequest {
     supervisor: Arc<Supervisor>,
-    pool: Arc<Mutex<Pool>>,
+    pool: Arc<Mutex<Pool, rank::NodePool>>,
     index: usize,
 }
 

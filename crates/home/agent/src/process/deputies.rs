@@ -19,7 +19,7 @@ use afield_proto::messages::ToDeputy;
 use afield_proto::reports::State;
 use afield_proto::trips::{Cause, Operation, Tally};
 use afield_streams::table::StreamDeputy;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -69,11 +69,11 @@ pub struct DeputyEntry {
     pending_confirmations: Mutex<VecDeque<u64>>,
     /// Buffer for messages received from the deputy. It is normally read by the event loop that serves the
     /// guest's node.
-    pub incoming: Mutex<Incoming>,
+    pub incoming: Mutex<Incoming, rank::DeputyInput>,
     /// The deputy's mutable state.
-    pub status: Mutex<EntryStatus>,
+    pub status: Mutex<EntryStatus, rank::DeputyStatus>,
     /// The guest's round trips to home so far.
-    pub tally: Mutex<Tally>,
+    pub tally: Mutex<Tally, rank::DeputyRecord>,
     /// Whether the deputy has sent anything since the last search for stopped deputies.
     pub has_reported: AtomicBool,
     /// The deputy's CPU time and nice value when `stat` last showed that it was not stopped.

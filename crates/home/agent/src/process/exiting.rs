@@ -14,7 +14,7 @@ use std::time::Duration;
 use afield_home_sys::{proc, process};
 use afield_life::home::DEBT_TIME_MAX;
 use afield_linux::{Pid, pidfd};
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 
 /// Polling interval while home waits for a deputy to exit. Home gives up if it finds the deputy
 /// stopped.
@@ -38,7 +38,7 @@ pub struct Exiting {
     changed: Condvar,
     /// Held while `settle` waits for deputies to exit or be reaped. Otherwise a concurrent call would
     /// find nothing pending and return too early. Lock this before `pending`.
-    waiter: Mutex<()>,
+    waiter: Mutex<(), rank::DeputyRecord>,
 }
 
 #[derive(Debug, Default)]

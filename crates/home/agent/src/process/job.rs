@@ -14,7 +14,7 @@ use afield_rerun::EffectJournal;
 use afield_rerun::files::DeputyFiles;
 use afield_rerun::outputs::Tracker;
 use afield_streams::table::Exit;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::ShownDenials;
 
 use super::refusals::Refusals;
@@ -34,7 +34,7 @@ pub struct Job {
     pub(crate) denials: ShownDenials,
     pub(crate) refusals: Mutex<Refusals>,
     pub(crate) started_ms: u64,
-    pub(crate) exited: Mutex<ExitedTotals>,
+    pub(crate) exited: Mutex<ExitedTotals, rank::JobTotals>,
     pub(crate) paths: Mutex<Paths>,
     /// The recent waits, while the user may yet be notified of them.
     pub(crate) waits: Mutex<Option<Waits>>,

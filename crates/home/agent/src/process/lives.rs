@@ -9,7 +9,7 @@ use afield_life::table::{self, Activity, Key, Table};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_proto::messages::FromDeputy;
-use afield_sync::{Condvar, Mutex, MutexGuard};
+use afield_sync::{Condvar, Mutex, MutexGuard, rank};
 
 use super::runner::Runner;
 
@@ -28,7 +28,7 @@ static CLAIM_ENDED: Condvar = Condvar::new();
 pub(crate) struct LifeHandle {
     key: Key,
     /// Locked from an event to the end of its effects, which keeps those in order.
-    runner: Mutex<Option<Runner>>,
+    runner: Mutex<Option<Runner>, rank::Runner>,
 }
 
 impl LifeHandle {

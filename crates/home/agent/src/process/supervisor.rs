@@ -16,7 +16,7 @@ use afield_proto::channel::{ChannelError, Outgoing};
 use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::{ShownDenials, View};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -53,7 +53,7 @@ pub struct Supervisor {
     pub(crate) began: Instant,
     /// The number of the job's programs that wait for a CPU.
     pub(crate) waiting: AtomicU32,
-    pub(crate) sharers: Mutex<Sharers>,
+    pub(crate) sharers: Mutex<Sharers, rank::Sharers>,
     /// The index of each node by the name of its session, which another job may have opened under another name.
     pub(crate) indexes: Mutex<HashMap<String, usize>>,
     /// The sandbox settings for the job's processes at home, or `None` if those processes are not sandboxed.
@@ -213,7 +213,7 @@ impl Supervisor {
 /// The connected supervisors.
 #[derive(Debug, Default)]
 pub(crate) struct Supervisors {
-    by_pid: Mutex<HashMap<Pid, Arc<Supervisor>>>,
+    by_pid: Mutex<HashMap<Pid, Arc<Supervisor>>, rank::DeputyRecord>,
     /// The supervisor of each orphan, by the orphan's pid and start time.
     adopted: Mutex<HashMap<(Pid, u64), Pid>>,
 }

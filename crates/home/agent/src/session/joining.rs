@@ -63,7 +63,8 @@ impl Session {
     ) -> Result<(), SessionError> {
         {
             let mut status = child.status.lock();
-            parent.status.lock().fork(&mut status);
+            // No other thread knows the child yet.
+            parent.status.lock_nested().fork(&mut status);
         }
         child.life.record(LifeEvent::Started);
         self.export

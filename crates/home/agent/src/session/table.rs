@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use afield_linux::Pid;
 use afield_proto::place::Place;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::Session;
 use super::parts::{Has, PartRef};
@@ -17,8 +17,8 @@ use crate::process::lives::Life;
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
     /// Held while connecting to the node, so that other threads wait for the result.
-    pub connecting: Mutex<()>,
-    pub session: Mutex<Option<Arc<Session>>>,
+    pub connecting: Mutex<(), rank::Connecting>,
+    pub session: Mutex<Option<Arc<Session>>, rank::SessionSlot>,
 }
 
 impl Slot {
@@ -37,7 +37,7 @@ pub(crate) struct SlotKey {
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     /// A node has one slot for each combination of sandbox and view.
-    pub slots: Mutex<HashMap<SlotKey, Arc<Slot>>>,
+    pub slots: Mutex<HashMap<SlotKey, Arc<Slot>>, rank::SessionSlots>,
 }
 
 impl Sessions {

@@ -119,7 +119,8 @@ impl Asked for RecordedCalls {
     }
 
     fn guests(&self, answer: Answer<Vec<Pid>>) -> Result<(), String> {
-        answer.send(&self.1.lock()).map_err(|error| error.to_string())
+        let guests = self.1.lock().clone();
+        answer.send(&guests).map_err(|error| error.to_string())
     }
 
     fn shortcut_hits(&self) -> Result<Vec<u64>, String> {

@@ -14,7 +14,7 @@ use afield_home_sys::semaphore::Semaphore;
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
 use afield_linux::arch::Registers;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -28,7 +28,7 @@ use crate::workers::Workers;
 
 /// The mapped semaphores, by handle. Child deputies inherit the table with the mappings. Only the thread that
 /// forks takes the lock.
-static MAPPED: Mutex<BTreeMap<u64, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+static MAPPED: Mutex<BTreeMap<u64, Arc<Semaphore>>, rank::DeputyEvents> = Mutex::new(BTreeMap::new());
 
 /// Maps a semaphore. If that fails, the guest comes home when it uses the semaphore.
 pub(crate) fn map_semaphore(channel: &Channel, handle: u64, file: BorrowedFd<'_>) {

@@ -14,7 +14,7 @@ use afield_proto::channel;
 use afield_proto::messages::{Answer, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::reports::Progress;
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::messages::Messages;
@@ -163,7 +163,7 @@ impl Logins {
 
 /// The afield commands, such as `afield run`, that are waiting for home to log in to one node.
 pub struct Waiters {
-    state: Mutex<State>,
+    state: Mutex<State, rank::LoginWaiters>,
     /// Signalled when a thread finishes trying to log in to the node, so that another thread may try.
     released: Condvar,
     stopping: Arc<AtomicBool>,

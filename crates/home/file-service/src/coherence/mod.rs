@@ -74,7 +74,7 @@ use afield_abi::fuse::Attributes;
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
 use afield_linux::proc::mountinfo::MOUNTS;
-use afield_sync::{Mutex, MutexGuard, RwLock};
+use afield_sync::{Mutex, MutexGuard, RwLock, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
@@ -272,7 +272,7 @@ pub struct Coherence {
     /// Whether files on shared file systems may be watched.
     watches_shared: AtomicBool,
     /// Snapshot of the mount table.
-    remounts: Mutex<Remounts>,
+    remounts: Mutex<Remounts, rank::Remounts>,
     /// The pid of the agent, used to recognize the fanotify events that the agent itself caused.
     pid: Pid,
     /// Whether this process runs as root.
@@ -285,13 +285,13 @@ pub struct Coherence {
     /// A counter that advances whenever home's mount table changes or all nodes' file caches are invalidated
     /// entirely.
     resets: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<State, rank::Coherence>,
     /// A lock that suspends home's tests of whether files are open for writing. Each test holds the read lock
     /// and briefly takes a lease (`F_SETLEASE`). A lease can make a non-blocking `open` fail, so such an
     /// `open` is retried under the write lock.
-    probing: RwLock<()>,
+    probing: RwLock<(), rank::Probing>,
     /// Serializes the brief `F_SETLEASE` calls that test whether a file is open for writing.
-    probe_lock: Mutex<()>,
+    probe_lock: Mutex<(), rank::ProbeLock>,
 }
 
 impl fmt::Debug for Coherence {

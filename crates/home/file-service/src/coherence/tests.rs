@@ -17,7 +17,7 @@ use crate::test_support;
 
 /// A test inode table that maps inode IDs to descriptors.
 #[derive(Default)]
-struct TestInodes(Mutex<HashMap<u64, OwnedFd>>);
+struct TestInodes(Mutex<HashMap<u64, OwnedFd>, rank::HeldTree>);
 
 impl InodeAccess for TestInodes {
     fn with_descriptor(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::event::Key;
 use super::{DelegationGrant, KernelFile};
@@ -47,7 +47,7 @@ pub struct Mark {
     search: AtomicU8,
     search_generation: AtomicU64,
     /// The latest delegation of the inode.
-    pub(super) grant: Mutex<Option<DelegationGrant>>,
+    pub(super) grant: Mutex<Option<DelegationGrant>, rank::HeldTree>,
 }
 
 /// Whether other processes can modify a file through `mmap`. Such writes raise no fanotify event.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, ReadRequest, entry_bytes};
 use afield_linux::Timer;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{FileType, SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
 
@@ -50,7 +50,7 @@ pub struct OpenDirectory {
     /// Whether home is listing this directory as a prefetch, without a request from the node. A prefetched
     /// listing omits the attributes of recently changed files.
     pub is_prefetch: AtomicBool,
-    listing: Mutex<Listing>,
+    listing: Mutex<Listing, rank::Listing>,
 }
 
 impl OpenDirectory {

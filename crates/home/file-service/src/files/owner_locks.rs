@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 
 use afield_linux::Pid;
 use afield_linux::proc::FdInfo;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
@@ -33,14 +33,14 @@ const RETRY_INTERVAL: Timespec = Timespec {
 pub struct OwnerLocks {
     is_enabled: AtomicBool,
     /// By inode and owner.
-    owners: Mutex<HashMap<(u64, u64), Weak<Owner>>>,
+    owners: Mutex<HashMap<(u64, u64), Weak<Owner>>, rank::FileTable>,
 }
 
 /// One process's locks on one file.
 #[derive(Debug)]
 pub(super) struct Owner {
     /// Replaced if a reader begins to take write locks.
-    description: Mutex<Arc<OwnedFd>>,
+    description: Mutex<Arc<OwnedFd>, rank::LockOwner>,
     union: Option<Arc<Mutex<Union>>>,
     /// The process in the sandbox, or 0 before its first lock. The node's kernel translates this for each job.
     pid: AtomicI32,

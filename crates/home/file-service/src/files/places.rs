@@ -8,7 +8,7 @@ use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
 
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::io::Errno;
 
 use super::Tree;
@@ -22,7 +22,7 @@ type Place<'a> = (u64, &'a CStr);
 
 /// The inode that was last found under each name.
 #[derive(Debug, Default)]
-pub(super) struct Places(Mutex<Table>);
+pub(super) struct Places(Mutex<Table, rank::FileTable>);
 
 #[derive(Debug, Default)]
 struct Table {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use afield_link::deferred::SPARES_MAX;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{Mode, OFlags, Statx};
 use rustix::io::Errno;
 
@@ -12,7 +12,7 @@ use crate::chain::{File, Next};
 
 /// A node's unused spares, by the inode numbers that it sees.
 #[derive(Debug, Default)]
-pub(super) struct SpareInodes(Mutex<HashMap<u64, File>>);
+pub(super) struct SpareInodes(Mutex<HashMap<u64, File>, rank::FileTable>);
 
 impl SpareInodes {
     /// Makes a spare that inherits what a new file in `directory` would.

@@ -28,7 +28,7 @@ use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_sched::{QueueKind, RunQueues};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::event::{EventfdFlags, eventfd};
 
 use self::job::Job;
@@ -82,7 +82,7 @@ pub struct JobQueue {
     closed: Mutex<HashMap<Place, String>>,
     /// The list of candidate nodes of the most recently submitted job. If the next job names the same nodes,
     /// it shares this list to save memory.
-    latest_nodes: Mutex<Arc<[(Place, String)]>>,
+    latest_nodes: Mutex<Arc<[(Place, String)]>, rank::JobQueue>,
 }
 
 impl JobQueue {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use afield_file_service::chain::Result;
 use afield_file_service::files::ofd_lock;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::io::Errno;
 
 const STRIPES: usize = 256;
@@ -24,7 +24,7 @@ const BACKOFF_MICROSECONDS_MAX: u64 = 4000;
 pub(super) struct Locks {
     top: File,
     /// The threads that share `top` are one owner to the kernel.
-    threads: [Mutex<()>; STRIPES],
+    threads: [Mutex<(), rank::EncryptedFile>; STRIPES],
 }
 
 /// Releases its lock when dropped.

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use afield_file_service::chain::{Entry, File, Listed, Next, Object, Result, host_file};
 use afield_scratch::files::{file_type, optional};
 use afield_scratch::journal::{FileId, Permissions, Snapshot, time};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{FileType, Statx};
 use rustix::io::Errno;
 
@@ -46,7 +46,7 @@ pub(super) struct Inode {
     pub upper: OnceLock<File>,
     /// The handles that have home's original file open for reading. When the file is copied on write, they
     /// must switch to the copy. The mutex is held during the copying.
-    pub readers: Mutex<Vec<Weak<Redirection>>>,
+    pub readers: Mutex<Vec<Weak<Redirection>>, rank::ScratchReaders>,
     location: Location<Self>,
 }
 

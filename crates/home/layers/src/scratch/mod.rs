@@ -12,7 +12,7 @@
 //! | `rights` | permission checks that the kernel cannot make on a copy |
 //! | `names` | removing and renaming |
 //!
-//! Lock order: `Scratch::names`, an inode's `readers`, the store's journal. `stat` takes only the last.
+//! Of this layer's locks, `stat` takes only that of the store's journal.
 
 mod copy_up;
 mod inode;
@@ -32,7 +32,7 @@ use afield_file_service::chain::{
 };
 use afield_scratch::ScratchStore;
 use afield_scratch::files::optional;
-use afield_sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use afield_sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, rank};
 use afield_view::View;
 use rustix::fs::{Access, AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, UTIME_NOW};
 use rustix::io::Errno;
@@ -73,7 +73,7 @@ struct Scratch {
     store: ScratchStore,
     /// Write-locked while both the copy-on-write store's directory tree and its log are being updated, so
     /// that no path lookup sees only one of the two updates.
-    names: RwLock<()>,
+    names: RwLock<(), rank::ScratchNames>,
     inodes: Table<Inode>,
     /// Maps the inode number of a file in the copy-on-write store to the mount and inode of its original at
     /// home. Jobs must keep seeing the original's identity after a file is copied.

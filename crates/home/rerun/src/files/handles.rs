@@ -15,7 +15,7 @@ use afield_link::wire::{HandleHeader, HandleOp, Variant};
 use afield_link::write_ranges;
 use afield_linux::Pid;
 use afield_linux::proc::{Census, FdInfo};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
 use zerocopy::FromBytes;
 
@@ -31,7 +31,7 @@ pub struct DeputyFiles {
     pub recorder: Arc<ChangeRecorder>,
     by_handle: Mutex<HashMap<u64, Arc<OwnedFd>>>,
     /// The unanswered operations, by pid and request id.
-    pending: Mutex<HashMap<(Pid, u64), Changes>>,
+    pending: Mutex<HashMap<(Pid, u64), Changes>, rank::PendingChanges>,
 }
 
 impl DeputyFiles {

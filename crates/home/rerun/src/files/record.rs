@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use afield_file_service::chain::Extent;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::fs::{FileType, OFlags};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -31,7 +31,7 @@ const COPY_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Default)]
 pub struct ChangeRecorder {
     /// Locked during each change to names, so that those are logged in order.
-    state: Mutex<State>,
+    state: Mutex<State, rank::ChangeRecord>,
 }
 
 #[derive(Debug, Default)]

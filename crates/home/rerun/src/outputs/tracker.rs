@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::{Kind, Output};
 use crate::files::{FileIdentity, Status, moved};
@@ -21,7 +21,7 @@ pub struct Tracker {
     journal: Arc<EffectJournal>,
     /// The number of reruns before this run.
     attempt: u64,
-    state: Mutex<State>,
+    state: Mutex<State, rank::OutputTracker>,
 }
 
 #[derive(Debug, Default)]

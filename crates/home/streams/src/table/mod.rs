@@ -58,7 +58,7 @@ use std::time::Instant;
 
 use afield_home_sys::stream::ChannelId;
 use afield_linux::{Limit, Pid};
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
 pub use self::passing::{Cancelled, Exit};
@@ -197,7 +197,7 @@ struct StreamTable {
 /// that the node's guests have open.
 #[derive(Debug)]
 pub struct Streams {
-    table: Mutex<StreamTable>,
+    table: Mutex<StreamTable, rank::StreamTable>,
     /// Notified when a deputy has executed system calls that its guest made before a buffered write. Home
     /// delays such a write so that it cannot overtake those calls.
     confirmed: Condvar,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_linux::process;
-use afield_sync::{Mutex, RwLock, RwLockWriteGuard};
+use afield_sync::{Mutex, RwLock, RwLockWriteGuard, rank};
 use rustix::event::{PollFd, PollFlags};
 
 use super::{Init, tell_user};
@@ -30,13 +30,13 @@ pub(super) trait Task: Send + 'static {
 }
 
 /// `None` once the task has ended.
-type Slot = Arc<Mutex<Option<Box<dyn Task>>>>;
+type Slot = Arc<Mutex<Option<Box<dyn Task>>, rank::RelayTask>>;
 
 pub(super) struct Tasks {
     init: Init,
     slots: Mutex<Vec<Slot>>,
     /// A task's thread holds this for reading whenever it holds any other lock.
-    running: RwLock<()>,
+    running: RwLock<(), rank::RelayRunning>,
 }
 
 impl Tasks {
@@ -129,9 +129,8 @@ impl Tasks {
     /// Continues the tasks in a process that was forked during a pause.
     pub fn restart(&self) -> Arc<Self> {
         let tasks = Self::new(&self.init);
-        std::mem::take(&mut *self.slots.lock())
-            .into_iter()
-            .for_each(|slot| tasks.start(slot));
+        let slots = std::mem::take(&mut *self.slots.lock());
+        slots.into_iter().for_each(|slot| tasks.start(slot));
         tasks
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_guests::sys::process::place;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, read, write};
@@ -29,7 +29,7 @@ pub(super) struct Terminal {
     /// Held until its contents are written, which keeps the output in order.
     output: Mutex<Vec<u8>>,
     /// `None` if the job has its process group at home to itself. Held until the caller has a key's signal.
-    keys: Mutex<Option<Keys>>,
+    keys: Mutex<Option<Keys>, rank::RelayKeys>,
 }
 
 impl Terminal {

@@ -21,7 +21,7 @@ use afield_file_client::Excerpt;
 use afield_file_client::contents::{Chunks, Digest, Found, Load};
 use afield_link::contents::Hash;
 use afield_linux::{Limit, Pid};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use tracing::warn;
 
 use self::queue::Queue;
@@ -50,7 +50,7 @@ pub struct DiskCache {
     written: Queue<Vec<Excerpt>>,
     writes: Queue<Chunks>,
     /// The chunks in `writes`. Loads find them here until they are on disk.
-    unsaved: Mutex<HashMap<Hash, Arc<[u8]>>>,
+    unsaved: Mutex<HashMap<Hash, Arc<[u8]>>, rank::FuseTable>,
     /// A write has failed, so no more are tried.
     is_full: AtomicBool,
 }

@@ -11,7 +11,7 @@ use afield_fuse_device::tables::HashMap;
 use afield_link::carrier::Status;
 use afield_link::invalidation::Stamp;
 use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens, LATE_MS};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::FuseServer;
 
@@ -30,9 +30,9 @@ const DRIFT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    /// Held from taking a report until the link has it. Locked before `state`.
-    order: Mutex<()>,
-    state: Mutex<State>,
+    /// Held from taking a report until the link has it.
+    order: Mutex<(), rank::CachedOpensOrder>,
+    state: Mutex<State, rank::FuseTable>,
 }
 
 #[derive(Debug, Default)]

@@ -18,7 +18,7 @@ use afield_link::stream::LinkError;
 use afield_linux::{Errno, Pid};
 use afield_meter::LockTime;
 use afield_proxies::Outcome;
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use afield_tree::Tree;
 use tracing::debug;
 use zerocopy::FromBytes;
@@ -43,7 +43,7 @@ pub enum Sending {
 #[derive(Debug, Default)]
 pub struct Sender {
     /// Held from taking requests until the link has them, which keeps them in order.
-    order: Mutex<()>,
+    order: Mutex<(), rank::FileRequestOrder>,
     /// The number of requests that could not be sent. Modified only under `order`.
     failures: AtomicU64,
     coalescer: WriteCoalescer,

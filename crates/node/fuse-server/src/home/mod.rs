@@ -28,7 +28,7 @@ use afield_guests::GuestThread;
 use afield_guests::calls::mark_description_lock;
 use afield_linux::{Errno, Pid};
 use afield_proxies::Outcome;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_tree::Tree;
 use tracing::debug;
 
@@ -60,7 +60,7 @@ pub struct Home {
     /// locks.
     pub(crate) replacing: Mutex<Vec<Pid>>,
     /// The threads whose current call may override `O_APPEND`.
-    overriding: Mutex<HashSet<Pid>>,
+    overriding: Mutex<HashSet<Pid>, rank::FuseTable>,
     owner_requests: contained::OwnerRequests,
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,

@@ -31,8 +31,8 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
 use afield_link::write_ranges;
-use afield_sync::Mutex;
 use afield_sync::mpsc::{Receiver, Sender, channel};
+use afield_sync::{Mutex, rank};
 use afield_tree::unnamed_file;
 use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno;
@@ -59,7 +59,7 @@ struct Retained {
     ///
     /// The mutex is held while the file's data is sent, so that older data never follows newer. This cannot
     /// block home's replies, because the thread that delivers them never takes the mutex.
-    is_mirrored: Mutex<bool>,
+    is_mirrored: Mutex<bool, rank::RetainedFile>,
     /// The `FUSE_FORGET` count withheld from home for this temporary file. The inode ID must stay valid at
     /// home for as long as the node stores the file's data.
     lookups: AtomicU64,
@@ -124,7 +124,7 @@ impl State {
 /// The temporary files whose data is stored on this node. Home has only their names, attributes and locks.
 #[derive(Debug, Default)]
 pub struct RetainedFiles {
-    state: Mutex<State>,
+    state: Mutex<State, rank::RetainedFiles>,
 }
 
 /// A guard held while a guest migrates away. Until it is dropped, new temporary files store their data at

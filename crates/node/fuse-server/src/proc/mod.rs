@@ -31,7 +31,7 @@ use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid};
 use afield_proxies::Outcome;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_tree::UncertainName;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -123,7 +123,7 @@ pub struct Proc {
     root: AtomicU64,
     /// Guests' `/proc/PID` directories and their `stat`, `status`, `io` and `limits` files, by home's inode
     /// ID.
-    known: Mutex<HashMap<u64, ProcInode>>,
+    known: Mutex<HashMap<u64, ProcInode>, rank::FuseTable>,
     /// The cached text of open `/proc/PID/stat`, `status`, `io` and `limits` files, by home's file handle.
     /// The cache keeps the text consistent when a guest reads a file in several parts.
     texts: Mutex<HashMap<u64, Vec<u8>>>,

@@ -9,7 +9,7 @@ use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 pub use afield_linux::seccomp::{Answer, Notification, Received};
 use afield_linux::{Pid, pidfd, seccomp};
-use afield_sync::{Mutex, RwLock, RwLockWriteGuard};
+use afield_sync::{Mutex, RwLock, RwLockWriteGuard, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::stopped_calls::Calls;
@@ -21,7 +21,7 @@ pub struct Listener {
     /// The ID of this seccomp listener in requests to the sandbox's init process.
     number: u32,
     /// A lock that, while held for writing, delays all responses to this listener's seccomp notifications.
-    gate: RwLock<()>,
+    gate: RwLock<(), rank::ListenerGate>,
     /// Set if the tracer reports the calls instead of the kernel.
     stopped: Option<Calls>,
     /// The unanswered calls that have been [diverted](Self::divert).
@@ -50,7 +50,8 @@ impl Listener {
 
     /// Delays all responses to this listener's seccomp notifications until the returned guard is dropped.
     pub fn hold(&self) -> RwLockWriteGuard<'_, ()> {
-        self.gate.write()
+        // Only a promotion holds several listeners, and one runs at a time.
+        self.gate.write_nested()
     }
 
     /// Keeps call `id` pending after its thread has left the notification. Its answer goes to the returned channel.

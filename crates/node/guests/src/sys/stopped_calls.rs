@@ -10,8 +10,8 @@ use std::time::Duration;
 use afield_linux::Pid;
 use afield_linux::arch::NOTIFY_ADDRESS;
 use afield_linux::seccomp::{Answer, Listener, Notification, Received};
-use afield_sync::Mutex;
 use afield_sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use afield_sync::{Mutex, rank};
 
 /// The instruction pointer in the notification that [`Request::Pin`] raises.
 pub const PIN_ADDRESS: u64 = NOTIFY_ADDRESS + 1;
@@ -76,7 +76,7 @@ pub struct Calls {
     table: Table,
     queue: Mutex<Receiver<Notification>>,
     /// Held while receiving from the kernel, so that no thread takes another's notification. Precedes `table`.
-    pinning: Mutex<()>,
+    pinning: Mutex<(), rank::PinnedCalls>,
     tracer: Arc<dyn Tracer>,
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::nr;
 use afield_linux::Pid;
 use afield_proxies::Proxies;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::send::{fail_unsent, query, query_socket};
 use super::{add_record, read_address};
@@ -26,7 +26,7 @@ const AUTOMATIC_BYTES: usize = 8;
 
 /// The UNIX datagram sockets that guests have created, by handle.
 #[derive(Debug, Default)]
-pub(crate) struct Datagrams(Mutex<HashMap<u64, Socket>>);
+pub(crate) struct Datagrams(Mutex<HashMap<u64, Socket>, rank::SupervisorTable>);
 
 #[derive(Debug, Default)]
 struct Socket {

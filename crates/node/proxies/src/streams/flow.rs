@@ -13,7 +13,7 @@ use afield_link::streams::{
     cost,
 };
 use afield_linux::{Errno, Limit};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::IN;
 use super::waiting::Withheld;
@@ -34,11 +34,11 @@ const ENDED: u32 = (libc::POLLRDHUP | libc::POLLERR) as u32;
 pub(super) struct Flow {
     /// Held while a message about this socket or pipe is sent, so that home gets the messages in the order of
     /// the guests' operations.
-    pub(super) order: Mutex<Withheld>,
+    pub(super) order: Mutex<Withheld, rank::StreamOrder>,
     pub(super) state: Mutex<State>,
     /// The value of `Streams::closes` after a guest last closed this handle. Held while that close, or a write that
     /// names this handle as its reader, is sent, so that no such write follows the close.
-    pub(super) closed_at: Mutex<u64>,
+    pub(super) closed_at: Mutex<u64, rank::StreamClose>,
 }
 
 impl Flow {

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 use thiserror::Error;
@@ -129,10 +129,10 @@ impl fmt::Debug for Carrier {
 }
 
 struct Shared {
-    inner: Mutex<Inner>,
+    inner: Mutex<Inner, rank::LinkState>,
     /// The read buffer. Its lock is held while reading from the connection and feeding the data to the
     /// protocol state machine.
-    read_buffer: Mutex<Box<[u8]>>,
+    read_buffer: Mutex<Box<[u8]>, rank::LinkReadBuffer>,
     /// Signalled when the send queues may have free space.
     space_available: Condvar,
     /// Signalled when the link's background thread, which runs timers and reconnects, has finished.

@@ -5,7 +5,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use afield_rpc::stages::{Stage, mark};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustls::Connection;
 
 use super::SecureError;
@@ -24,12 +24,12 @@ const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.
 ///
-/// Lock order: `input`, then `tls`. No thread waits for the network while it holds `tls`, so a blocked
+/// No thread waits for the network while it holds `tls`, so a blocked
 /// reader does not delay writers.
 #[derive(Debug)]
 pub struct SecureStream {
     socket: Arc<PlainStream>,
-    input: Mutex<BufReader<Source>>,
+    input: Mutex<BufReader<Source>, rank::TlsInput>,
     tls: Mutex<Connection>,
 }
 

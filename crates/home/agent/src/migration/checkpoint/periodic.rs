@@ -22,7 +22,7 @@ use afield_linux::{Pid, pidfd};
 use afield_proto::checkpoint::{SaveRequest, Schedule, resume_file};
 use afield_rerun::files::{DeputyFiles, LogDirectory};
 use afield_streams::readers::is_afield;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::save::Series;
 use crate::migration::{Migrator, MoveError, RetryPolicy};
@@ -62,7 +62,7 @@ pub(super) struct Scheduled {
     /// Records whether the job has read standard input since its last checkpoint. Also records whether
     /// periodic checkpoints were cancelled. The mutex is held while a checkpoint is committed, so that no
     /// checkpoint completes after a cancellation.
-    last: Mutex<LastCommit>,
+    last: Mutex<LastCommit, rank::SessionTask>,
 }
 
 #[derive(Debug, Default)]

@@ -22,7 +22,7 @@ use afield_coordination::events::Kind;
 use afield_file_service::files::lock_memory::{Claim, Description, MappedFile};
 use afield_home_sys::thread::spawn;
 use afield_linux::{Errno, Pid};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use self::watchlist::{Entry, Watchlist};
 use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
@@ -43,9 +43,9 @@ pub(crate) struct Mappings {
     locks: Watchlist,
     unleased: Watchlist,
     /// Held from the search for a file's users until its entry exists, where no lease decides between two sessions.
-    admitting: Mutex<()>,
+    admitting: Mutex<(), rank::MappingFreezes>,
     /// The contained job that has been admitted to each open file of lock memory, and may not have mapped it yet.
-    contained: Mutex<Vec<(Weak<Description>, Pid)>>,
+    contained: Mutex<Vec<(Weak<Description>, Pid)>, rank::MappingFreezes>,
 }
 
 /// Records a guest's mapping, or starts a thread that answers its call.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use afield_file_service::files::lock_memory::{Description, MappedFile};
 use afield_link::sharing::MappedInode;
 use afield_link::wire::presentable;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
@@ -84,7 +84,7 @@ pub(super) fn name(export: &Export, file: &MappedFile) -> String {
 
 /// The thread runs exactly while the list is not empty.
 #[derive(Default)]
-pub(super) struct Watchlist(Arc<Mutex<HashMap<(u64, u64), Entry>>>);
+pub(super) struct Watchlist(Arc<Mutex<HashMap<(u64, u64), Entry>, rank::SessionTask>>);
 
 impl Watchlist {
     pub fn entries(&self) -> Vec<Entry> {

@@ -6,7 +6,7 @@ use afield_file_service::files::lock_memory::MappedFile;
 use afield_link::wire::{CallContext, CallHeader};
 use afield_linux::{Errno, Pid};
 use afield_proto::trips::Operation;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::Calls;
 use super::system_calls::Call;
@@ -18,9 +18,9 @@ use crate::session::guests::pending::Outstanding;
 /// The state that was sent to the node. Each lock is held while a change is sent.
 #[derive(Debug, Default)]
 pub(crate) struct MappingState {
-    has_split_job: Mutex<bool>,
+    has_split_job: Mutex<bool, rank::SessionTask>,
     /// The number of recalls that need guests to stay frozen.
-    pub freezes: Mutex<usize>,
+    pub freezes: Mutex<usize, rank::MappingFreezes>,
 }
 
 impl Calls {

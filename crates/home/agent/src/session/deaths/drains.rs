@@ -29,7 +29,7 @@ use afield_link::stream::Writer;
 use afield_linux::Pid;
 use afield_rerun::fence::Fence;
 use afield_streams::table::Streams;
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 
 use super::Deaths;
 use crate::process::deputies::DeputyEntry;
@@ -50,10 +50,10 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(4);
 /// One session's draining processes.
 #[derive(Debug)]
 pub(crate) struct Drains {
-    state: Mutex<State>,
+    state: Mutex<State, rank::Drains>,
     changed: Condvar,
     /// Held from an observation to the end of its step. Lock this first.
-    checking: Mutex<()>,
+    checking: Mutex<(), rank::SessionTask>,
     /// Whether the node has yet to answer [`Deaths::confirm_drains`].
     is_asking: AtomicBool,
     began: Instant,

@@ -16,7 +16,7 @@ use afield_rerun::fence::Fence;
 use afield_rerun::files::RecordingLayer;
 use afield_rerun::outputs::{Tracker, TrackingLayer};
 use afield_streams::table::Streams;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_view::View;
 
 use super::drains::Drains;
@@ -39,7 +39,7 @@ pub(crate) struct Fencing {
     /// Whether the session only waits for its node to return and end the abandoned guests.
     pub(super) is_retired: AtomicBool,
     /// The tracker of each guest whose job may be restarted, by pid. Entries expire with their job.
-    trackers: Arc<Mutex<HashMap<Pid, Weak<Tracker>>>>,
+    trackers: Arc<Mutex<HashMap<Pid, Weak<Tracker>>, rank::FenceTrackers>>,
     deputies: Arc<DeputyTable>,
 }
 

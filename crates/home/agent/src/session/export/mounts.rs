@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use afield_dial::mounts::MountSnapshot;
 use afield_file_service::files::FileService;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::session::error::SessionError;
 use crate::session::link::NodeCalls;
@@ -12,7 +12,7 @@ use crate::session::link::NodeCalls;
 #[derive(Debug)]
 pub(crate) struct Mounts {
     /// The mount table that the node has.
-    announced: Mutex<MountSnapshot>,
+    announced: Mutex<MountSnapshot, rank::SessionTask>,
     /// The number of file systems that the node can show as separate devices.
     file_systems: u32,
     files: Arc<FileService>,

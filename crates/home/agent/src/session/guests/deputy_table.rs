@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_linux::Pid;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 
 use crate::process::deputies::DeputyEntry;
 use crate::process::supervisor::Supervisor;
@@ -15,7 +15,7 @@ type ByPid = HashMap<Pid, Arc<DeputyEntry>>;
 /// The deputies whose guests run on one node or are migrating to that node.
 #[derive(Debug, Default)]
 pub struct DeputyTable {
-    registered: Mutex<ByPid>,
+    registered: Mutex<ByPid, rank::DeputyTable>,
     /// Deputies of guests that are migrating to this node. The node already sends requests for them while it
     /// restores the guests.
     arriving: Mutex<ByPid>,

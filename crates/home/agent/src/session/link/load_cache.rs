@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::control::Load;
 use afield_rpc::CallError;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::NodeLink;
 
@@ -22,7 +22,7 @@ pub(crate) enum LoadError {
 
 /// A node's latest valid load report, and the time at which home received it.
 #[derive(Debug, Default)]
-pub struct LoadCache(Mutex<Option<(Load, Instant)>>);
+pub struct LoadCache(Mutex<Option<(Load, Instant)>, rank::SessionTask>);
 
 impl LoadCache {
     /// Returns the node's cached load report if it is recent; otherwise calls `fetch` and validates the new

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use afield_link::frame::Kind;
 use afield_link::page_cache::{Batch, HashedChunk, PageIndex};
 use afield_link::stream::Writer;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use crate::session::error::SessionError;
 
@@ -15,7 +15,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The pages that a node has, and the time of their last use. Frames are written under the lock, to keep their order.
 #[derive(Debug, Default)]
-pub struct SentPages(Arc<Mutex<Option<(PageIndex, Instant)>>>);
+pub struct SentPages(Arc<Mutex<Option<(PageIndex, Instant)>, rank::SessionTask>>);
 
 /// Sends one process's memory. The store is not cleared while a sender exists, because its batch refers to stored pages.
 pub struct PageSender {

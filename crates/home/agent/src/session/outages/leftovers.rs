@@ -17,8 +17,8 @@ use afield_link::wire::presentable;
 use afield_linux::Pid;
 use afield_proto::messages::Recovery;
 use afield_rpc::CallError;
-use afield_sync::Mutex;
 use afield_sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use afield_sync::{Mutex, rank};
 use afield_undelivered::store::{Contents, Store};
 use tracing::warn;
 
@@ -29,7 +29,7 @@ use crate::session::parts::PartRef;
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Lets one session at a time fetch from each node.
-static TURNS: Mutex<BTreeMap<String, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
+static TURNS: Mutex<BTreeMap<String, Arc<Mutex<(), rank::SessionTask>>>> = Mutex::new(BTreeMap::new());
 
 /// The latest jobs of which a deputy was killed, each with whether its fenced writes have been announced. Any session may fetch those.
 static KILLED: Mutex<VecDeque<(Pid, bool)>> = Mutex::new(VecDeque::new());

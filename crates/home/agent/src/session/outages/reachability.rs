@@ -18,7 +18,7 @@ use afield_link::stream::Writer;
 use afield_link::wire::Welcome;
 use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::Outages;
 use crate::process::deputies::DeputyEntry;
@@ -49,7 +49,7 @@ const SLEEP_MIN: Duration = Duration::from_secs(8);
 const WAKING_TIME: Duration = Duration::from_secs(120);
 
 /// The output of a reconnection's login, if it has a link for the user to visit.
-pub(crate) type LoginPrompt = Mutex<Vec<String>>;
+pub(crate) type LoginPrompt = Mutex<Vec<String>, rank::LoginPrompt>;
 
 /// Tracks whether a node is reachable.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use afield_linux::Pid;
 use afield_proto::reports::Explained;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use super::Reports;
 use crate::process::deputies::DeputyEntry;
@@ -24,7 +24,7 @@ struct Ended {
 
 /// The jobs that ended most recently on one node, oldest first.
 #[derive(Debug, Default)]
-pub struct EndedJobs(Mutex<VecDeque<Ended>>);
+pub struct EndedJobs(Mutex<VecDeque<Ended>, rank::DeputyRecord>);
 
 impl EndedJobs {
     /// Adds a removed deputy's round-trip statistics to the totals of its job. If this was the job's last

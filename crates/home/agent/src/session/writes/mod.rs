@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use afield_linux::Pid;
 use afield_rerun::salvage::Salvage;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 
 use self::receipts::Receipts;
 use self::spool::Spool;
@@ -32,9 +32,9 @@ pub(crate) struct Writes {
     receipts: Receipts,
     spool: Spool,
     /// The job and request id of each write-back of mapped pages that a deputy may still be executing.
-    writebacks: Mutex<Vec<(Pid, u64)>>,
+    writebacks: Mutex<Vec<(Pid, u64)>, rank::DeputyRecord>,
     /// The data of the jobs whose deferred request has failed, each with the job's guests.
-    salvages: Mutex<VecDeque<(HashSet<Pid>, Salvage)>>,
+    salvages: Mutex<VecDeque<(HashSet<Pid>, Salvage)>, rank::SessionTask>,
     link: Arc<NodeLink>,
     export: Arc<Export>,
     guests: Arc<Guests>,

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::io::Errno;
 
 use super::{DescriptorBudget, InodeIdentity, Result};
@@ -87,7 +87,7 @@ impl std::fmt::Debug for Watch {
 pub struct Inode {
     pub id: u64,
     pub identity: InodeIdentity,
-    pub(super) location: Mutex<Option<Location>>,
+    pub(super) location: Mutex<Option<Location>, rank::InodeLocation>,
     /// Locked after `location`.
     pub other_names: Mutex<OtherNames>,
     pub(super) descriptor: Mutex<Option<Arc<PathDescriptor>>>,

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_abi::fuse::{Attributes, ROOT_INODE};
-use afield_sync::{Mutex, MutexGuard, RwLock};
+use afield_sync::{Mutex, MutexGuard, RwLock, rank};
 use rustix::io::Errno;
 
 use super::Result;
@@ -47,8 +47,8 @@ pub struct InodeTable {
     /// The connection to the node that uses this inode table. Home's file server queries the connection for
     /// information about the node's guests.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
-    by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
-    by_identity: [Mutex<HashMap<InodeIdentity, Arc<Inode>, Mixing>>; SHARDS],
+    by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>, rank::InodesById>; SHARDS],
+    by_identity: [Mutex<HashMap<InodeIdentity, Arc<Inode>, Mixing>, rank::InodesByIdentity>; SHARDS],
     /// Maps each directory to the inode IDs of the files last seen in it. A thread that also needs an inode's
     /// `location` lock must take that lock first.
     by_directory: [Mutex<Directories>; SHARDS],
@@ -97,7 +97,7 @@ impl InodeTable {
         inodes
     }
 
-    fn ids(&self, id: u64) -> &RwLock<HashMap<u64, Arc<Inode>, Mixing>> {
+    fn ids(&self, id: u64) -> &RwLock<HashMap<u64, Arc<Inode>, Mixing>, rank::InodesById> {
         &self.by_id[id as usize % SHARDS]
     }
 

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
 use afield_linux::Pid;
-use afield_sync::{Mutex, RwLock};
+use afield_sync::{Mutex, RwLock, rank};
 use rustix::io::Errno;
 
 use super::sys;
@@ -16,10 +16,10 @@ use crate::files::Result;
 /// A file's device and inode number at home.
 pub type FileId = (u64, u64);
 
-static ALL: Mutex<Vec<(FileId, Weak<Description>)>> = Mutex::new(Vec::new());
+static ALL: Mutex<Vec<(FileId, Weak<Description>)>, rank::LeasedFiles> = Mutex::new(Vec::new());
 
 /// Held exclusively to take a lease that lasts.
-static LEASING: RwLock<()> = RwLock::new(());
+static LEASING: RwLock<(), rank::Leasing> = RwLock::new(());
 
 /// The permitted users of the memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

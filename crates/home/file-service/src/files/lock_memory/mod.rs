@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::{LOCK_FLOCK, LOCK_OFD, LockRequest};
 use afield_abi::mapped_files::{MappedFiles, Use, is_tdb_without_mutexes};
-use afield_sync::{Mutex, RwLock};
+use afield_sync::{Mutex, RwLock, rank};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -36,9 +36,9 @@ const OWN_FLAGS: OFlags = OFlags::APPEND.union(OFlags::SYNC).union(OFlags::DSYNC
 /// One session's files of lock memory.
 #[derive(Debug, Default)]
 pub struct LockMemory {
-    table: RwLock<MappedFiles>,
+    table: RwLock<MappedFiles, rank::LockMemoryTable>,
     /// The latest description of each inode.
-    current: Mutex<HashMap<u64, Weak<Description>>>,
+    current: Mutex<HashMap<u64, Weak<Description>>, rank::LockMemory>,
     /// Shared with all of its descriptions.
     identity: Arc<()>,
 }

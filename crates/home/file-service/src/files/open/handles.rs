@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use afield_abi::fuse::release_flag;
-use afield_sync::{Mutex, RwLock};
+use afield_sync::{Mutex, RwLock, rank};
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 
@@ -39,7 +39,7 @@ pub struct OpenFile {
     /// holds the file's locks, so closing this FUSE handle must not release them.
     pub transferred: AtomicBool,
     /// Set for lock memory, whose handles share an open file description.
-    pub description: Mutex<Option<Arc<Description>>>,
+    pub description: Mutex<Option<Arc<Description>>, rank::OpenDescription>,
     /// The processes of contained jobs that have taken record locks through this handle.
     pub(in crate::files) owners: Mutex<std::collections::HashMap<u64, Arc<crate::files::owner_locks::Owner>>>,
     /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.

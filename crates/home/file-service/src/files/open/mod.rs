@@ -18,7 +18,7 @@ use afield_abi::fuse::{
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
@@ -66,7 +66,7 @@ pub struct OpenFiles {
     pub owner_locks: super::owner_locks::OwnerLocks,
     /// Dropped first, so that the files are closed before their layers.
     handles: HandleTable,
-    offers: Mutex<Vec<offers::OfferedFile>>,
+    offers: Mutex<Vec<offers::OfferedFile>, rank::FileTable>,
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) contents: ContentHashes,

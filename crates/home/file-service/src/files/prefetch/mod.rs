@@ -65,7 +65,7 @@ use afield_link::invalidation::{self, Change};
 use afield_link::prefetch::CHUNK_MAX;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_linux::Pid;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::OFlags;
 use tracing::trace;
 use zerocopy::FromBytes;
@@ -197,14 +197,13 @@ pub struct Prefetcher {
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
     packages: Mutex<packages::Packages>,
-    edits: Mutex<edits::Edits>,
+    edits: Mutex<edits::Edits, rank::FileTable>,
     /// Whether a guest has looked up its own `/proc/PID/cgroup`.
     reads_cgroups: AtomicBool,
-    sequential: Mutex<sequential::SequentialState>,
+    sequential: Mutex<sequential::SequentialState, rank::FileTable>,
     /// The directory at which the current walk has started.
     walk_top: AtomicU64,
-    /// Locked before `scans`.
-    held_names: Mutex<lookups::HeldNames>,
+    held_names: Mutex<lookups::HeldNames, rank::FileTable>,
     scans: Mutex<scans::Scans>,
     /// The program that most recently opened each inode.
     opened: Mutex<HashMap<u64, Program>>,

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::invalidation::Change;
 use afield_linux::Limit;
-use afield_sync::{Condvar, Mutex};
+use afield_sync::{Condvar, Mutex, rank};
 use rustix::io::Errno;
 
 use self::record::{Name, Record, Version};
@@ -102,7 +102,7 @@ pub(super) struct Poller {
     tree: Arc<Tree>,
     cache: Weak<CachePolicy>,
     /// By inode ID. Lock it before `rounds`.
-    records: Mutex<HashMap<u64, Record>>,
+    records: Mutex<HashMap<u64, Record>, rank::FileTable>,
     rounds: Arc<Rounds>,
     /// Polling has its own thread, because it blocks while the server is down.
     has_thread: OnceLock<bool>,

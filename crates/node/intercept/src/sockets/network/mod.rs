@@ -21,7 +21,7 @@ use afield_context::Context;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_linux::{Errno, Pid, proc, routes, socket_options};
 use afield_proxies::Proxies;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tracing::debug;
 
@@ -43,7 +43,7 @@ const OPTIONS_MAX: usize = 64;
 pub struct Network {
     is_enabled: AtomicBool,
     /// By handle.
-    candidates: Mutex<HashMap<u64, Candidate>>,
+    candidates: Mutex<HashMap<u64, Candidate>, rank::SupervisorTable>,
 }
 
 /// A TCP socket at home that has no address yet.
