@@ -236,11 +236,12 @@ impl MainLoop {
                 self.set_title(deputy, &name, &arguments);
             }
             ToDeputy::Ignores { signal, ignored } => {
-                if let Err(error) = deputy
+                // Logging sends to the agent, which locks the dispositions too.
+                let changed = deputy
                     .signals
                     .dispositions()
-                    .set_ignored(signal as i32, ignored, 0)
-                {
+                    .set_ignored(signal as i32, ignored, 0);
+                if let Err(error) = changed {
                     deputy
                         .channel
                         .log(format!("disposition of signal {signal}: {error}"));

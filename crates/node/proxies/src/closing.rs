@@ -37,7 +37,8 @@ impl DescriptorScanner {
             Mutex::new(sender)
         });
         // The thread is unavailable, so scan on this one.
-        if let Err(refused) = scanner.lock().send(task) {
+        let sent = scanner.lock().send(task);
+        if let Err(refused) = sent {
             (refused.0)();
         }
     }

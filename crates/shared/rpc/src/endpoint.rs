@@ -349,7 +349,10 @@ impl<C: Connection> Caller for Remote<C> {
                 let unused = inner.continuations.remove(&(self.import, call));
                 inner.imports[self.import].cancel(call);
                 inner.messages(self.import);
-                inner.ended(self.import);
+                let _ended = inner.ended(self.import);
+
+                // Dropping a callback may send an answer.
+                drop(inner);
                 return if unused.is_some() { Err(error) } else { Ok(call) };
             }
         }

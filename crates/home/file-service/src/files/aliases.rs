@@ -67,8 +67,9 @@ impl Aliases {
     pub fn remove_alias(&self, id: u64) {
         let mut pins = self.lock();
         if let Some(index) = pins.iter().position(|pin| pin.0.id == id) {
-            pins.swap_remove(index);
+            let pin = pins.swap_remove(index);
             drop(pins);
+            drop(pin);
             self.cache.forget_inode(id, 1);
         }
     }

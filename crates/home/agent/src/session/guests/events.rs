@@ -93,7 +93,9 @@ impl Events {
     }
 
     pub(crate) fn clear(&self) {
-        self.queue.lock().clear();
+        // An event may hold an answer, which is sent when it is dropped.
+        let events = std::mem::take(&mut *self.queue.lock());
+        drop(events);
     }
 }
 

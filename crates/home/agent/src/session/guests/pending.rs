@@ -68,7 +68,11 @@ impl PendingRequests {
         if outstanding.len() >= OUTSTANDING_MAX {
             return Err(SessionError::Violation("too many requests at a time".to_owned()));
         }
-        if outstanding.insert(id, what).is_some() {
+
+        // An entry may hold an answer, which is sent when it is dropped.
+        let earlier = outstanding.insert(id, what);
+        drop(outstanding);
+        if earlier.is_some() {
             return Err(SessionError::Violation(format!(
                 "request id {id:#x} was reused while outstanding"
             )));
