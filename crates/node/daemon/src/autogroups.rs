@@ -14,8 +14,8 @@ use afield_guests::contained::Job;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_linux::cgroup::Groups;
 use afield_linux::{Pid, proc};
-use afield_sync::Mutex;
 use afield_sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use afield_sync::{Mutex, rank};
 use tracing::debug;
 
 use crate::priority::AUTOGROUP_INTERVAL;
@@ -27,7 +27,7 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(1);
 const CALLS_QUEUED_MAX: usize = 256;
 
 /// Held until the kernel allows another change, so that a session's jobs take turns.
-static TURN: Mutex<()> = Mutex::new(());
+static TURN: Mutex<(), rank::AutogroupTurn> = Mutex::new(());
 
 /// Returns false if autogroups are known to have no effect on this process's descendants.
 pub(crate) fn are_in_effect() -> bool {

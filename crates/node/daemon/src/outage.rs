@@ -27,7 +27,7 @@ use afield_linux::proc::{self, Call, Stat, call_now};
 use afield_linux::{Pid, machine};
 use afield_proxies::Proxies;
 use afield_rpc::CallError;
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, info};
 
@@ -57,7 +57,7 @@ const REPORTS_MAX: usize = 3;
 
 /// The guests that home has granted a lock, and whose effects it cannot fence.
 #[derive(Debug, Default)]
-pub struct LeaseHolders(Mutex<HashSet<Pid>>);
+pub struct LeaseHolders(Mutex<HashSet<Pid>, rank::LeaseHolders>);
 
 impl LeaseHolders {
     pub fn add(&self, guests: &Guests, pid: Pid) {

@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut};
 
 use afield_file_client::Client;
 use afield_meter::{Held, LockTime};
-use afield_sync::{RwLock, RwLockWriteGuard};
+use afield_sync::{RwLock, RwLockWriteGuard, rank};
 
 static CLIENT_TIME: LockTime = LockTime::new("file client");
 
@@ -15,7 +15,7 @@ pub struct Exclusive<'a> {
 }
 
 impl<'a> Exclusive<'a> {
-    pub fn lock(client: &'a RwLock<Client>) -> Self {
+    pub fn lock(client: &'a RwLock<Client, rank::FileClient>) -> Self {
         Self {
             client: client.write(),
             _time: CLIENT_TIME.held(),

@@ -22,7 +22,7 @@ use afield_fuse_device::grafts::Grafts;
 use afield_guests::sys::inodes;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
-use afield_sync::{RwLock, RwLockReadGuard};
+use afield_sync::{RwLock, RwLockReadGuard, rank};
 
 use crate::exclusive::Exclusive;
 use crate::mounts::MountPoints;
@@ -34,7 +34,7 @@ pub use crate::snapshot_file::unnamed_file;
 /// The node's view of home's tree.
 #[derive(Debug)]
 pub struct Tree {
-    client: RwLock<Client>,
+    client: RwLock<Client, rank::FileClient>,
     pub mounts: MountPoints,
     /// Directory entries that the node adds, so that guests can reach its devices and driver files.
     pub grafts: Grafts,

@@ -49,6 +49,7 @@ ranks! {
     Lane,
     /// The syscall supervisor's tables of segments, receivers and sockets.
     SupervisorTable,
+    AutogroupTurn,
     /// Delays the answers to a seccomp listener's calls.
     ListenerGate,
     ForwardedCalls,
@@ -57,10 +58,10 @@ ranks! {
     /// The saving of undelivered writes.
     Keeper,
     InheritedHandles,
-    ProxyOperations,
     /// Held during a send, so that home receives a stream's operations in order.
     StreamOrder,
     StreamClose,
+    ProxyOperations,
     /// Held from taking the file client's requests until the link has them.
     FileRequestOrder,
     CachedOpensOrder,
@@ -72,7 +73,10 @@ ranks! {
     RetainedFiles,
     Ledger,
     WriteCoalescer,
+    LeaseHolders,
     GuestTable,
+    StreamState,
+    FileClient,
     SpoolBudget,
     MountPoints,
     CacheQuota,
@@ -115,18 +119,14 @@ ranks! {
     DeputyRecord,
     LoginPrompt,
 
-    // Home's file service and its layers.
+    // Home's file service.
     /// An open directory.
     Listing,
-    /// The service's tables of offers, shared files, lock owners, places, spare inodes and prefetching.
+    /// The open files of a process that is moving.
+    Offers,
+    /// The service's tables of placeholders, shared files, lock owners, places, spare inodes and prefetching.
     FileTable,
-    EncryptedFile,
     ScratchStores,
-    ScratchNames,
-    ScratchReaders,
-    LayerInodes,
-    FenceTrackers,
-    OutputTracker,
     LockOwner,
     LockMemoryTable,
     LockMemory,
@@ -153,11 +153,18 @@ ranks! {
 
     // What a send consults for the updates that must precede its frame. No thread may send while it holds one of these.
     StreamTable,
-    PendingChanges,
-    ChangeRecord,
     Coherence,
     HeldTree,
+    /// An `open` that a probe for writers has refused is repeated under it, through all layers.
     Probing,
+    EncryptedFile,
+    ScratchNames,
+    ScratchReaders,
+    LayerInodes,
+    FenceTrackers,
+    OutputTracker,
+    PendingChanges,
+    ChangeRecord,
     ProbeLock,
     Leasing,
     LeasedFiles,
@@ -165,6 +172,7 @@ ranks! {
     ScratchJournal,
     InodesById,
     InodeLocation,
+    Scans,
 
     /// Every other lock. No lock may be taken while it is held.
     Leaf,

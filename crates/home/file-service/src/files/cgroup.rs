@@ -11,7 +11,7 @@ use std::sync::Arc;
 use afield_abi::fuse::RequestHeader;
 use afield_linux::Pid;
 use afield_linux::cgroup::{Groups, LimitFile};
-use afield_sync::Mutex;
+use afield_sync::{Mutex, rank};
 use rustix::fs::{MemfdFlags, Mode, SealFlags, Statx};
 use rustix::io::Errno;
 
@@ -24,7 +24,7 @@ use crate::chain::host_file;
 /// when a guest reads one. The size must be 0, as for real cgroup files: `copy_file_range` and `splice` would
 /// treat any other size as the end of the data.
 #[derive(Debug, Default)]
-pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
+pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>, rank::FileTable>);
 
 /// Recognizes an inode as a cgroup resource limit file, such as `memory.max`. Returns `None` unless the
 /// file belongs to a cgroup of process `pid` or to an ancestor cgroup.

@@ -35,7 +35,7 @@ pub(super) struct Flow {
     /// Held while a message about this socket or pipe is sent, so that home gets the messages in the order of
     /// the guests' operations.
     pub(super) order: Mutex<Withheld, rank::StreamOrder>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<State, rank::StreamState>,
     /// The value of `Streams::closes` after a guest last closed this handle. Held while that close, or a write that
     /// names this handle as its reader, is sent, so that no such write follows the close.
     pub(super) closed_at: Mutex<u64, rank::StreamClose>,

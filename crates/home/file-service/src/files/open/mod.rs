@@ -66,7 +66,7 @@ pub struct OpenFiles {
     pub owner_locks: super::owner_locks::OwnerLocks,
     /// Dropped first, so that the files are closed before their layers.
     handles: HandleTable,
-    offers: Mutex<Vec<offers::OfferedFile>, rank::FileTable>,
+    offers: Mutex<Vec<offers::OfferedFile>, rank::Offers>,
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) contents: ContentHashes,

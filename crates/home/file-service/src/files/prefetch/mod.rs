@@ -204,7 +204,7 @@ pub struct Prefetcher {
     /// The directory at which the current walk has started.
     walk_top: AtomicU64,
     held_names: Mutex<lookups::HeldNames, rank::FileTable>,
-    scans: Mutex<scans::Scans>,
+    scans: Mutex<scans::Scans, rank::Scans>,
     /// The program that most recently opened each inode.
     opened: Mutex<HashMap<u64, Program>>,
 }
