@@ -57,7 +57,7 @@ impl std::fmt::Debug for Workers {
 
 /// The context passed to a task running on a worker thread.
 pub struct Worker<'a> {
-    quiesce_lock: &'a RwLock<()>,
+    quiesce_lock: &'a RwLock<(), rank::WorkerGate>,
     /// The task's cancellation flag.
     flag: Arc<Flag>,
     gate: Option<RwLockReadGuard<'a, ()>>,

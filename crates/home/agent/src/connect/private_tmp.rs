@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use afield_proto::messages::RunRequest;
-use afield_sync::{Mutex, MutexGuard};
+use afield_sync::{Mutex, MutexGuard, rank};
 use afield_view::View;
 
 use super::views::is_single_use;
@@ -35,7 +35,7 @@ pub(super) type Reusable = HashMap<View, Phase>;
 
 /// Keeps a view [`Phase::Starting`].
 pub(crate) struct Claim<'a> {
-    all: &'a Mutex<Reusable>,
+    all: &'a Mutex<Reusable, rank::PrivateTmps>,
     view: View,
     /// Keeps the directory, in case the session has to be replaced.
     _session: Option<Arc<Session>>,

@@ -82,9 +82,11 @@ pub(super) fn name(export: &Export, file: &MappedFile) -> String {
     presentable(&export.files().tree.shown_path(file.inode, None).to_string_lossy())
 }
 
+type WatchedFiles = HashMap<(u64, u64), Entry>;
+
 /// The thread runs exactly while the list is not empty.
 #[derive(Default)]
-pub(super) struct Watchlist(Arc<Mutex<HashMap<(u64, u64), Entry>, rank::SessionTask>>);
+pub(super) struct Watchlist(Arc<Mutex<WatchedFiles, rank::SessionTask>>);
 
 impl Watchlist {
     pub fn entries(&self) -> Vec<Entry> {

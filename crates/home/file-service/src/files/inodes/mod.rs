@@ -39,18 +39,20 @@ const SHARDS: usize = 16;
 /// Maps each directory's inode ID to the IDs of its known children.
 type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 
+type IdShard = RwLock<HashMap<u64, Arc<Inode>, Mixing>, rank::InodesById>;
+type IdentityShard = Mutex<HashMap<InodeIdentity, Arc<Inode>, Mixing>, rank::InodesByIdentity>;
+
 /// Home's table of the inodes that one node uses.
 ///
-/// The table's locks are never held across a system call. Lock `by_identity` before `by_id`.
+/// The table's locks are never held across a system call.
 #[derive(Debug)]
 pub struct InodeTable {
     /// The connection to the node that uses this inode table. Home's file server queries the connection for
     /// information about the node's guests.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
-    by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>, rank::InodesById>; SHARDS],
-    by_identity: [Mutex<HashMap<InodeIdentity, Arc<Inode>, Mixing>, rank::InodesByIdentity>; SHARDS],
-    /// Maps each directory to the inode IDs of the files last seen in it. A thread that also needs an inode's
-    /// `location` lock must take that lock first.
+    by_id: [IdShard; SHARDS],
+    by_identity: [IdentityShard; SHARDS],
+    /// Maps each directory to the inode IDs of the files last seen in it.
     by_directory: [Mutex<Directories>; SHARDS],
     open_directories: Arc<OpenDirectories>,
     next_id: AtomicU64,
@@ -97,7 +99,7 @@ impl InodeTable {
         inodes
     }
 
-    fn ids(&self, id: u64) -> &RwLock<HashMap<u64, Arc<Inode>, Mixing>, rank::InodesById> {
+    fn ids(&self, id: u64) -> &IdShard {
         &self.by_id[id as usize % SHARDS]
     }
 
