@@ -1,6 +1,10 @@
 //! Completes [transfers that a ptrace stop has cut short](afield_image::transfers), in a guest that stays on the node.
 //!
 //! The tracer injects calls for the remainder. That needs no memory in the guest, so it works under the guest's own seccomp filters.
+//!
+//! A move cannot do the same, because no tracer follows the thread. It leaves code in the process instead. That code cannot replace this module:
+//! any ignored signal stops a guest, and the code would bring its differences from Linux, such as `pthread_cancel` skipping destructors,
+//! to jobs that never move. Both take the remainder from [`Remainder`].
 
 use std::io;
 use std::sync::Arc;
