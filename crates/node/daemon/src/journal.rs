@@ -3,7 +3,7 @@
 //!
 //! Before creating its sandbox, each session writes a file that names its processes and its home. A new
 //! session kills the sessions left by earlier runs of that home's agent, except those that continue as
-//! [orphans](crate::keeper). A starting node daemon kills the sessions of dead node daemons.
+//! orphans (`keeper`). A starting node daemon kills the sessions of dead node daemons.
 //!
 //! Everything in a sandbox dies with the session process, so killing that is enough. The sandbox's init is
 //! listed only because it briefly outlives the session, until its parent-death signal arrives.

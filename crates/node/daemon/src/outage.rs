@@ -1,7 +1,7 @@
 //! Keeps guests running while home is away.
 //!
 //! All effects of a guest pass through home, which fences those that come too late. An outage is therefore only a long
-//! delay: writes go to the [spool], and other calls wait. The exception is a job whose lock may pass to another process,
+//! delay: writes go to the [spool](afield_context::spool), and other calls wait. The exception is a job whose lock may pass to another process,
 //! and whose effects home cannot fence. Such a job is paused.
 
 pub mod orphans;

@@ -1,4 +1,4 @@
-//! Tells the [receipts](afield_context::receipts) which files guests change, and which of them are still open.
+//! Tells the [receipts] which files guests change, and which of them are still open.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! A mapping of [lock memory](afield_abi::mapped_files) waits for home's permission, and so does one of an unknown file while
 //! a job is on two machines. Other mappings of unknown files are only reported. Spread jobs have
-//! [stricter rules](crate::rendezvous).
+//! stricter rules (`rendezvous`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
