@@ -1,4 +1,4 @@
-//! What every part of a node's session knows: its guests, its link, and what home has said about them.
+//! The state that every part of a node's session uses: the guests, the link and home's cached answers.
 //!
 //! This crate never knows about home's file tree, the proxies or the tracer's state.
 //!

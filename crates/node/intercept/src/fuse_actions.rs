@@ -1,4 +1,4 @@
-//! What the syscall supervisor asks of the FUSE server. Queries about home's tree go to [`afield_tree`] instead.
+//! The syscall supervisor's requests to the FUSE server. Queries about home's tree go to [`afield_tree`] instead.
 
 use std::fmt::Debug;
 use std::io;

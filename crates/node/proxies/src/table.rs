@@ -41,7 +41,7 @@ pub enum ObjectKind {
     Terminal,
     /// A netlink socket that one of this node's guests has created.
     Netlink,
-    /// One end of a guest's socket pair that lives at home. Its `SO_PEERCRED` names a guest, whoever holds the other end.
+    /// One end of a guest's socket pair that lives at home. Its `SO_PEERCRED` names a guest, even if another process holds the other end.
     Pair,
 }
 

@@ -1,4 +1,4 @@
-//! What a node knows of home's file tree: the file client, the mounts and the grafted devices.
+//! The node's state of home's file tree: the file client, the mounts and the grafted devices.
 //!
 //! Every part of a session may query this. The crate never serves a FUSE request and never sends a file request; the FUSE
 //! server does both.

@@ -32,7 +32,7 @@ use super::table::Sessions;
 use super::writes::Writes;
 use super::{Session, SessionError};
 
-/// What the agent gives to each of its sessions.
+/// The agent's resources that each of its sessions uses.
 pub(crate) struct Resources<'a> {
     pub runtime: RuntimeDir,
     /// Absent if nodes may cache nothing.

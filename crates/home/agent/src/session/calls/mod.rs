@@ -1,4 +1,4 @@
-//! What passes between guests and their deputies: system calls, operations on descriptors, their results, and signals.
+//! The traffic between guests and their deputies: system calls, operations on descriptors, their results, and signals.
 //!
 //! Owns the descriptors that guests pass to each other, the facts that the node has cached and the state of shared mappings. It
 //! applies the access rules, starts buffered streams, and recognizes the calls for which a guest must come home.

@@ -1,4 +1,4 @@
-//! What the node may see and change at home.
+//! The node's access to home's files.
 //!
 //! Owns the file service, the access rules of the session's view, and the mount table that the node has been sent. It holds no
 //! request: `files` executes those.

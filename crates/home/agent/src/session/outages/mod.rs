@@ -1,4 +1,4 @@
-//! What happens at home while the node is unreachable, and what an outage leaves behind.
+//! Home's handling of an unreachable node, and the recovery afterwards.
 //!
 //! Owns the state of contact, the signals that may not have arrived, the fetching of writes that the node has kept, and the
 //! list of stale reads. It informs users and acts on their signals. Giving up on a guest is the task of `deaths`.

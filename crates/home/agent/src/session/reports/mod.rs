@@ -1,4 +1,4 @@
-//! What users and job supervisors are told about a session's jobs.
+//! The reports on a session's jobs for users and job supervisors.
 //!
 //! Owns the event log, the statistics of ended jobs and the meters of long transfers. It only observes: no guest's result
 //! depends on it.
