@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use afield_coordination::events::Kind;
+use afield_coordination::events::{Kind, shortened};
 use afield_linux::Pid;
 use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
@@ -58,7 +58,7 @@ impl EventQueue {
                 wall_ms: super::wall_ms(),
                 kind,
                 pid: pid.get(),
-                text,
+                text: shortened(text),
             });
         }
         self.wake_if_due(&mut queue);

@@ -97,6 +97,14 @@ pub struct Event {
     pub text: String,
 }
 
+/// Returns as much of `text` as an event has room for, and frees the rest. A command line can have megabytes.
+pub fn shortened(mut text: String) -> String {
+    let end = (0..=text.len().min(TEXT_BYTES_MAX)).rfind(|end| text.is_char_boundary(*end));
+    text.truncate(end.unwrap_or(0));
+    text.shrink_to_fit();
+    text
+}
+
 /// A bounded log of the most recent events.
 #[derive(Debug, Default)]
 pub struct EventLog {
@@ -114,12 +122,8 @@ impl EventLog {
     }
 
     /// Appends an event and returns its logical time.
-    pub fn record(&mut self, wall_ms: u64, kind: Kind, pid: u32, mut text: String) -> u64 {
+    pub fn record(&mut self, wall_ms: u64, kind: Kind, pid: u32, text: String) -> u64 {
         let time = self.clock.tick();
-        if text.len() > TEXT_BYTES_MAX {
-            let end = (0..=TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end));
-            text.truncate(end.unwrap_or(0));
-        }
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
         }
@@ -128,7 +132,7 @@ impl EventLog {
             wall_ms,
             kind,
             pid,
-            text,
+            text: shortened(text),
         });
         time
     }
@@ -174,7 +178,10 @@ mod tests {
         }
         let all: Vec<_> = log.after(0).collect();
         assert_eq!((all.len(), all[0].pid, all[0].time), (EVENTS_MAX, 5, 106));
-        assert_eq!(all[0].text.len(), TEXT_BYTES_MAX);
+        assert_eq!(
+            (all[0].text.len(), all[0].text.capacity()),
+            (TEXT_BYTES_MAX, TEXT_BYTES_MAX)
+        );
         assert_eq!(log.after(log.now() - 2).count(), 2);
     }
 }
