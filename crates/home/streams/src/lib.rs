@@ -16,5 +16,6 @@ pub mod input;
 mod local;
 pub mod output;
 pub mod readers;
+pub mod searches;
 pub mod table;
 mod terminal;

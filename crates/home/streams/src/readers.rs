@@ -4,23 +4,13 @@
 use std::fs::File;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::sync::{Arc, LazyLock};
 
+use afield_linux::Pid;
 use afield_linux::proc::{Census, FileClass};
-use afield_linux::{Limit, Pid};
 
 /// Parts of the kernel functions that `/proc/PID/wchan` shows while a process waits for a child. `timeout`, zsh and tini wait for
 /// `SIGCHLD`.
 const WAITS: [&str; 3] = ["do_wait", "sigsuspend", "sigtimedwait"];
-
-/// Maximum number of concurrent searches of `/proc` for a pipe's other readers. Each visits all processes, so
-/// a thousand jobs that start together would otherwise keep home busy for minutes. Pipes beyond the limit
-/// work without read-ahead.
-const SEARCHES_MAX: Limit = Limit::new(16, 1);
-
-/// Counts the `/proc` scans in progress, each of which holds a clone of this `Arc`. Home scans `/proc` to
-/// find the other readers of a guest's input pipe.
-static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 
 /// The other processes at home that could read a guest's input pipe. Read-ahead is safe only while all of
 /// them are waiting for a child, as a shell does. Holds their `/proc/PID/wchan` files to check that.
@@ -28,8 +18,7 @@ static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 pub struct OtherReaders(Vec<File>);
 
 impl OtherReaders {
-    /// Finds the processes at home that have `pipe` open for reading, other than guests and afield's own
-    /// processes.
+    /// Finds the processes of `census` that have `pipe` open for reading, other than guests.
     ///
     /// Returns `None` if reading ahead for a guest could take data meant for another process:
     ///
@@ -38,24 +27,15 @@ impl OtherReaders {
     ///
     /// The search cannot inspect other users' processes, such as `sudo`. They are assumed not to read the
     /// pipe while the job runs.
-    ///
-    /// Do not call this on a thread that serves guests. Reading a process's `/proc` files blocks during its
-    /// `execve`, and a guest's `execve` may be waiting for the calling thread.
-    pub fn of(pipe: FileClass, is_guest: impl Fn(Pid) -> bool, is_own: impl Fn(Pid) -> bool) -> Option<Self> {
-        let search = Arc::clone(&*SEARCHES);
-        if Arc::strong_count(&search) > 1 + SEARCHES_MAX.get() {
-            return None;
-        }
-
-        let mut census = Census::of_machine(|pid| !is_own(pid));
+    pub(crate) fn of(pipe: FileClass, census: &Census, is_guest: impl Fn(Pid) -> bool) -> Option<Self> {
         if let Some(doubt) = census.doubt(|_| false) {
             tracing::debug!("a pipe may have other readers: {doubt}");
             return None;
         }
-        census.references.retain(|end| end.class == pipe);
+        let ends: Vec<_> = census.references.iter().filter(|end| end.class == pipe).collect();
 
         let mut others = Self::default();
-        for ends in census.references.chunk_by(|one, other| one.pid == other.pid) {
+        for ends in ends.chunk_by(|one, other| one.pid == other.pid) {
             let pid = ends[0].pid;
             match (
                 ends.iter().any(|end| end.access().reads),
@@ -125,13 +105,14 @@ mod tests {
         let (reader, _writer) = std::io::pipe().unwrap();
         let own = |pid| pid == Pid::current();
         let pipe = OwnedFd::from(reader);
-        let others_of = || OtherReaders::of(name_of(pipe.as_fd()).unwrap(), |_| false, own);
+        let name = name_of(pipe.as_fd()).unwrap();
+        let others_of = || OtherReaders::of(name, &Census::of_machine(|pid| !own(pid)), |_| false);
         // Another test's child holds all of this process's descriptors until it calls `execve`.
         while others_of().is_none() {
             std::thread::yield_now();
         }
         assert!(
-            OtherReaders::of(name_of(pipe.as_fd()).unwrap(), own, |_| false).is_none(),
+            OtherReaders::of(name, &Census::of_machine(own), own).is_none(),
             "it has both ends"
         );
         let start = |script| {

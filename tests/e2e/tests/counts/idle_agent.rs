@@ -13,6 +13,8 @@ fn start(arena: &Arena, script: &str) -> Running {
     let mut job = Job::new(Duration::from_secs(60));
     job.arguments = arena.prefix();
     job.arguments.insert(2, "--stay".into());
+    job.environment
+        .push(("AFIELD_LOG".into(), "warn,afield_streams::searches=debug".into()));
     let script = format!("{script}; echo ready; exec sleep 60");
     job.arguments.extend(["sh", "-c", &script].map(Into::into));
 
@@ -62,6 +64,28 @@ fn sleeping_deputies_are_not_read() {
             reads() - before
         };
         assert!((0..50).map(reads_in_rounds).any(|reads| reads < GUESTS));
+    });
+}
+
+#[test]
+fn among_many_guests_only_a_busy_pipe_starts_a_search() {
+    with_node(|arena| {
+        let _job = start(arena, "for n in $(seq 48); do sleep 60 & done; :");
+        let pipe_to = |input: &str, script: &str| {
+            let mut job = arena.bash(&format!("{input} | \"$@\""));
+            job.arguments.push("bash".into());
+            job.arguments.extend(arena.prefix());
+            job.arguments.extend(["sh", "-c", script].map(Into::into));
+            arena.run(&job).expect_exit(0);
+        };
+
+        // A search reads the descriptors of every deputy.
+        (0..4).for_each(|_| pipe_to("echo", "read line"));
+        pipe_to("seq 20", "while read line; do :; done");
+
+        let searches = arena
+            .output("until grep -o 'searching for .*' $AFIELD_RUNTIME_DIR/agent.log; do sleep 0.02; done");
+        assert_eq!(searches, "searching for the readers of 1 pipes\n");
     });
 }
 

@@ -10,6 +10,7 @@ use afield_linux::Pid;
 use rustix::event::epoll;
 
 use super::{Entry, Holder, StreamDeputy, StreamTable, Streams, TRANSFERS_MIN};
+use crate::searches::CountedGuest;
 
 impl Streams {
     /// Records that guest `pid` has the connected socket or the FIFO `handle` open. `local` is the socket's
@@ -85,14 +86,19 @@ impl Streams {
     /// Registers a guest's deputy, so that it can be checked for pending signals. Home makes that check
     /// before it sends socket, pipe or terminal data to the node.
     pub fn joined(&self, deputy: &Arc<impl StreamDeputy + 'static>) {
-        let deputies = &mut self.table.lock().deputies;
-        deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
+        let known = &mut *self.table.lock();
+        known.deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
+        known.counted.resize_with(known.deputies.len(), CountedGuest::new);
     }
 
     /// Releases the references that guest `pid` holds to sockets, pipes, terminals and files at home. Call
     /// when the guest has exited or migrated away.
     pub fn left(&self, pid: Pid) {
-        self.table.lock().deputies.remove(&pid);
+        {
+            let known = &mut *self.table.lock();
+            known.deputies.remove(&pid);
+            known.counted.truncate(known.deputies.len());
+        }
         if self.is_empty() {
             return;
         }

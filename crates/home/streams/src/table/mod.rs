@@ -33,7 +33,7 @@
 //!
 //! **Inherited pipes, terminals and regular files** get write-behind if the node is remote. A job's exit
 //! waits until all its output has been written. Inherited pipes also get read-ahead, using `tee`, as long as
-//! no process at home may read them. A terminal keeps write-behind if the job opens it again, and the node gets its state (`terminals`).
+//! no process at home may read them ([`crate::searches`]). A terminal keeps write-behind if the job opens it again, and the node gets its state (`terminals`).
 
 mod confirmation;
 mod holders;
@@ -65,6 +65,7 @@ pub use self::passing::{Cancelled, Exit};
 pub use self::terminals::JobTerminal;
 use crate::flow::Flow;
 pub use crate::output::OutputKind;
+use crate::searches::CountedGuest;
 
 /// The process at home that holds a guest's descriptors and receives its signals.
 pub trait StreamDeputy: Send + Sync {
@@ -122,6 +123,8 @@ struct Entry {
     /// True if a guest has migrated off the node while it had this socket, pipe, terminal or file open.
     taken_along: bool,
     transfers: u32,
+    /// How many of the `transfers` were reads.
+    reads: usize,
     /// Whether this is a TCP socket whose other end is a guest's too.
     has_guest_peer: bool,
     /// Number of the node's requests on this socket, pipe, terminal or file that home has not yet answered.
@@ -168,6 +171,8 @@ struct StreamTable {
     readers: HashMap<ChannelId, Vec<u64>>,
     /// The guests' deputies, by pid.
     deputies: HashMap<Pid, Weak<dyn StreamDeputy>>,
+    /// One for each of the `deputies`.
+    counted: Vec<CountedGuest>,
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,

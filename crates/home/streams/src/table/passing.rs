@@ -17,6 +17,7 @@ use rustix::net::Shutdown;
 
 use super::{Entry, Holder, Ordering, OutputKind, StreamTable, Streams, TRANSFERS_MIN};
 use crate::backlog::{DeferredFrame, Disposition, StreamRequest};
+use crate::searches;
 
 /// Says how far a guest's queued I/O request had progressed when it was cancelled. Home queues a request
 /// until earlier writes to the same socket or file have finished, and then forwards it to the deputy.
@@ -151,6 +152,7 @@ impl Streams {
             }
             if moves {
                 entry.transfers = entry.transfers.saturating_add(1);
+                entry.reads = entry.reads.saturating_add(usize::from(op == HandleOp::Read));
                 failed = entry.flow.as_mut().and_then(|flow| flow.take_failure());
             }
         });
@@ -188,9 +190,10 @@ impl Streams {
             return Disposition::Forward;
         }
 
+        let is_early_input = entry.inherited && entry.reads > 0 && !searches::is_worthwhile(entry.reads);
         let begins = entry.own
             && !entry.wanted
-            && (entry.transfers >= if entry.has_guest_peer { 1 } else { TRANSFERS_MIN }
+            && (entry.transfers >= if entry.has_guest_peer { 1 } else { TRANSFERS_MIN } && !is_early_input
                 || known.terminals.known.contains_key(&handle))
             && self.flows.load(Ordering::Acquire) < self.most_flows;
         if begins {

@@ -8,10 +8,8 @@ use std::time::Duration;
 use afield_home_sys::stream::ConnectionSnapshot;
 use afield_life::home::DEBT_TIME_MAX;
 use afield_link::stream::Writer;
-use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
-use afield_streams::input;
-use afield_streams::readers::{self, OtherReaders};
+use afield_streams::{input, readers, searches};
 use tracing::{debug, warn};
 
 use crate::process::deputies::DeputyEntry;
@@ -87,11 +85,14 @@ impl Buffering {
                 .tell(deputy, &ToDeputy::CancelReadAhead { handle });
         };
 
-        let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
+        let pipe = readers::name_of(file.as_fd()).filter(|_| input::is_input(file.as_fd()));
         self.guests.streams().begin(handle, file, course);
-        let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));
-        if let Some(Err(error)) = looked {
-            debug!(handle, "a pipe is not read ahead: {error}");
+        if let Some(pipe) = pipe {
+            let peers = self.guests.peers().clone();
+            let is_deputy = move |pid| peers.find_guest(pid).is_some();
+            if let Err(error) = searches::request(self.guests.streams(), handle, pipe, is_deputy) {
+                debug!(handle, "a pipe is not read ahead: {error}");
+            }
         }
         self.send_stream_updates()
     }
@@ -134,31 +135,6 @@ impl Buffering {
             self.guests.streams().wake_event_loop();
         }
         Ok(())
-    }
-
-    /// Starts a thread that checks whether home may read ahead on a guest's pipe. Read-ahead would steal data
-    /// from other readers, so the thread looks for readers besides this node's guests. It ignores afield's
-    /// helper processes, which never read the pipe.
-    fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
-        // The thread must not hold the pipe, which would then have a reader after the guest's death.
-        let Some(pipe) = readers::name_of(pipe.as_fd()) else {
-            return Ok(());
-        };
-
-        let streams = Arc::clone(self.guests.streams());
-        let peers = self.guests.peers().clone();
-        let inspect = move || {
-            let guests = streams.guests_of(handle);
-            let peers = peers.all();
-            let is_deputy = |pid: Pid| peers.iter().any(|peer| peer.deputy(pid).is_some());
-            let is_own = |pid: Pid| readers::is_afield(pid) && !is_deputy(pid);
-            match OtherReaders::of(pipe, |pid| guests.contains(&pid), is_own) {
-                Some(others) => streams.set_other_readers(handle, others),
-                None => debug!(handle, "a pipe is not read ahead, since others may read it"),
-            }
-        };
-        let thread = std::thread::Builder::new().name("pipe readers".to_owned());
-        thread.spawn(inspect).map(drop)
     }
 
     /// Starts write-behind on the outputs that guests have not used yet. Call periodically.
