@@ -44,7 +44,7 @@ pub(crate) enum FromRelay {
 }
 
 /// A stop of the first process, possibly for a signal that came from home.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stop {
     pub signal: i32,
     pub is_relayed: bool,

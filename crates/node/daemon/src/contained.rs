@@ -216,6 +216,11 @@ impl Monitor {
             FromInit::Stopped { signal, is_relayed } => in_tracer(&self.supervisor, move |tracer| {
                 tracer.stop_guest(relay, signal, is_relayed)
             }),
+            FromInit::Continued => {
+                let home = &self.supervisor.context.home;
+                home.stop(relay, libc::SIGCONT as u32, false)
+                    .map_err(io::Error::other)
+            }
             FromInit::Finished { status, usage, heir } => self.finish((status, usage), heir),
             FromInit::Answered { id, result } => self
                 .listener

@@ -32,6 +32,8 @@ pub struct EntryStatus {
     pub has_lock_keeper: bool,
     /// The guest has sent `SIGSTOP`, so its waits may report a stop that no poll has found yet.
     pub has_sent_stop: bool,
+    /// The stop that the node has last requested has ended there, so the deputy is due a `SIGCONT`.
+    pub awaits_continue: bool,
     pub program: GuestProgram,
     pub directory: WorkingDirectory,
     pub locks: LockFiles,

@@ -19,6 +19,7 @@ use afield_streams::table::{Exit, Holder};
 
 use super::guests::events::Event;
 use super::guests::pending::Outstanding;
+use super::guests::stops;
 use super::parts::PartRef;
 use super::{Session, SessionError};
 use crate::process::status::join_arguments;
@@ -228,6 +229,16 @@ impl Home for Server<'_> {
     }
 
     fn stop(&self, pid: Pid, signal: u32, is_relayed: bool) -> Result<(), SessionError> {
+        if signal == libc::SIGCONT as u32 {
+            // A restricted node must not be able to undo the user's `SIGSTOP`.
+            let deputy = self.session.guests.deputy(pid);
+            if let Some(deputy) = deputy.filter(|_| !self.session.export.view().is_restricted()) {
+                deputy.status.lock().awaits_continue = true;
+                stops::continue_if_due(&deputy);
+            }
+            return Ok(());
+        }
+
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if !stops.contains(&(signal as i32)) {
             return Err(SessionError::Violation(format!(

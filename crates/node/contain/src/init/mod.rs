@@ -7,6 +7,7 @@ mod cgroups;
 mod connections;
 mod datagrams;
 mod first;
+mod first_stop;
 mod leftovers;
 pub(crate) mod mounts;
 mod names;
@@ -61,6 +62,15 @@ impl Init {
         if self.session.send(message).is_err() {
             exit(OWN_FAILURE);
         }
+    }
+
+    fn begin_stop(&self, stop: Stop, has_terminal: bool) -> io::Result<()> {
+        // An editor restores the screen just before it stops.
+        if has_terminal {
+            return self.relay.send(&ToRelay::Flush(stop));
+        }
+        self.report_stop(stop);
+        Ok(())
     }
 
     fn report_stop(&self, Stop { signal, is_relayed }: Stop) {
@@ -214,15 +224,11 @@ impl MainLoop {
             }
             if !events[2].is_empty() {
                 signals::read_signalfd(&children);
-                // An editor restores the screen just before it stops.
                 let has_terminal = self.processes.has_terminal();
-                self.processes.reap(|stop| {
-                    if has_terminal {
-                        return init.relay.send(&ToRelay::Flush(stop));
-                    }
-                    init.report_stop(stop);
-                    Ok(())
-                })?;
+                self.processes.reap(|stop| init.begin_stop(stop, has_terminal))?;
+            }
+            if self.processes.first_stop.take_continuation() {
+                init.report(&FromInit::Continued);
             }
             self.advance()?;
         }
@@ -248,9 +254,11 @@ impl MainLoop {
                 if hold == Default::default() {
                     resize()?;
                 }
-                self.processes
-                    .hold(hold)
-                    .map(|()| self.init.report(&FromInit::Held))
+                let stop = self.processes.hold(hold)?;
+                self.init.report(&FromInit::Held);
+                stop.map_or(Ok(()), |stop| {
+                    self.init.begin_stop(stop, self.processes.has_terminal())
+                })
             }
         }
     }
@@ -271,7 +279,7 @@ impl MainLoop {
         self.processes.are_leftovers |= matches!(message, FromRelay::Ended(_));
         match message {
             FromRelay::Notice(text) => self.init.tell_user(text),
-            FromRelay::Flushed(stop) if self.processes.has_stopped => self.init.report_stop(stop),
+            FromRelay::Flushed(stop) if self.processes.first_stop.is_active() => self.init.report_stop(stop),
             FromRelay::Flushed(_) => {}
             FromRelay::Ended(_) if self.phase == Phase::Finished => {}
             FromRelay::Ended(Ok(heir)) => {

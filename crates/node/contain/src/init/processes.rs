@@ -15,6 +15,7 @@ use afield_link::contain::SI_GROUP;
 use afield_linux::{Pid, proc};
 use rustix::process::{WaitOptions, wait};
 
+use super::first_stop::{FirstStop, Release};
 use super::pauses::Pause;
 use crate::messages::Stop;
 use crate::sys::kill;
@@ -38,8 +39,7 @@ pub(super) struct Processes {
     delivered: u64,
     /// Whether home has sent a stop signal since it last continued the job.
     expects_stop: bool,
-    /// Whether the first process has stopped, and home has been notified.
-    pub has_stopped: bool,
+    pub first_stop: FirstStop,
     /// Set while init keeps all members stopped. Lists those that were stopped already.
     frozen: Option<HashSet<Pid>>,
     /// Set if afield itself has asked for that stop, which must then go unnoticed.
@@ -60,7 +60,7 @@ impl Processes {
             withheld: 0,
             delivered: 0,
             expects_stop: false,
-            has_stopped: false,
+            first_stop: FirstStop::default(),
             frozen: None,
             pause: None,
             is_signalled: false,
@@ -77,7 +77,7 @@ impl Processes {
 
     pub fn reap(&mut self, report: impl Fn(Stop) -> io::Result<()>) -> io::Result<()> {
         loop {
-            let status = match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+            let status = match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED) {
                 Ok(Some((pid, status))) if Pid::from(pid) == self.first && self.status.is_none() => status,
                 Ok(Some(_)) => continue,
                 Ok(None) => return Ok(()),
@@ -91,13 +91,16 @@ impl Processes {
             match status.stopping_signal() {
                 Some(libc::SIGSTOP) if self.frozen.is_some() => {}
                 Some(signal) => {
-                    self.has_stopped = true;
-                    report(Stop {
-                        signal,
-                        is_relayed: std::mem::take(&mut self.expects_stop),
-                    })?;
+                    let is_relayed = std::mem::take(&mut self.expects_stop);
+                    let stop = Stop { signal, is_relayed };
+                    if self.first_stop.stopped(stop) {
+                        report(stop)?;
+                    }
                 }
-                None => self.status = Some(status.as_raw()),
+                None => {
+                    self.first_stop.continued();
+                    self.status = (!status.continued()).then_some(status.as_raw());
+                }
             }
             if let Some(signal) = status
                 .terminating_signal()
@@ -110,9 +113,12 @@ impl Processes {
 
     pub fn signal(&mut self, signal: i32, code: i32) -> io::Result<()> {
         self.is_signalled |= signal == libc::SIGCONT && self.frozen.is_some();
+        if (signal, code) == (libc::SIGCONT, SI_GROUP) {
+            self.first_stop.continued_at_home();
+        }
 
         // The deputy's only child is that of the heir. `hold` continues what init or home has stopped.
-        let is_stopped = self.has_stopped || self.frozen.is_some();
+        let is_stopped = self.first_stop.is_active() || self.frozen.is_some();
         if !(1..=64).contains(&signal) || signal == libc::SIGCHLD || signal == libc::SIGCONT && is_stopped {
             return Ok(());
         }
@@ -155,9 +161,10 @@ impl Processes {
         kill(-self.group.as_raw(), signal)
     }
 
-    /// Makes the members follow the relay into a stop, or out of it.
-    pub fn hold(&mut self, hold: Hold) -> io::Result<()> {
-        if hold.by_afield || hold.by_job_control && !self.has_stopped {
+    /// Makes the members follow the relay into a stop, or out of it. Returns a stop that is now to be reported.
+    pub fn hold(&mut self, hold: Hold) -> io::Result<Option<Stop>> {
+        self.first_stop.set_held(hold.by_job_control);
+        if hold.by_afield || hold.by_job_control && !self.first_stop.is_active() {
             self.is_signalled |= hold.by_job_control;
             if self.frozen.is_none() {
                 self.frozen = Some(
@@ -170,7 +177,7 @@ impl Processes {
             if hold.by_afield && self.pause.is_none() {
                 self.pause = Some(Pause::begin()?);
             }
-            return kill(ALL, libc::SIGSTOP);
+            return kill(ALL, libc::SIGSTOP).map(|()| None);
         }
 
         // Children come first, so that their parents do not see them stopped.
@@ -188,9 +195,11 @@ impl Processes {
                     .try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?,
             }
         }
-        if !hold.by_job_control && std::mem::take(&mut self.has_stopped) {
-            self.signal_groups(libc::SIGCONT)?;
+
+        match (!hold.by_job_control).then(|| self.first_stop.release()) {
+            Some(Release::ContinueJob) => self.signal_groups(libc::SIGCONT).map(|()| None),
+            Some(Release::Report(stop)) => Ok(Some(stop)),
+            Some(Release::Nothing) | None => Ok(None),
         }
-        Ok(())
     }
 }

@@ -82,6 +82,8 @@ pub enum FromInit {
     Interrupted(MemberCall),
     /// The first process has stopped, possibly for a signal that came from home.
     Stopped { signal: i32, is_relayed: bool },
+    /// Something other than home has ended that stop.
+    Continued,
     /// The relay is to end with this wait status. Any remaining members pass to its child `heir`.
     Finished {
         status: i32,

@@ -46,6 +46,7 @@ impl LifeCycle<'_> {
 
     /// Stops a guest and its deputy for a stop signal.
     pub fn stop(&self, deputy: &DeputyEntry, signal: u32, is_relayed: bool) -> Result<(), SessionError> {
+        deputy.status.lock().awaits_continue = false;
         self.apply(
             deputy,
             LifeEvent::StopSignal(self.number, Stop { signal, is_relayed }),

@@ -19,7 +19,7 @@ pub(crate) mod poller;
 pub(crate) mod replies;
 mod reruns;
 mod serving;
-mod stops;
+pub(crate) mod stops;
 pub(crate) mod write_errors;
 
 use std::sync::Arc;

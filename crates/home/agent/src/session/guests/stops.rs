@@ -25,6 +25,7 @@ impl LifeCycle<'_> {
         });
 
         for deputy in suspects {
+            continue_if_due(deputy);
             // A parent that has just stopped could not report its children.
             is_thorough |= self.examine(deputy)?;
         }
@@ -62,6 +63,17 @@ impl LifeCycle<'_> {
         let effects = deputy.life.handle(LifeEvent::Observed { node, is_stopped });
         self.perform(deputy, &mut runner, effects.unwrap_or_default())?;
         Ok(was_stopped != is_stopped)
+    }
+}
+
+/// Ends a deputy's stop if the node has asked for that. A `SIGCONT` would be lost on a deputy that has yet to stop.
+pub(crate) fn continue_if_due(deputy: &DeputyEntry) {
+    let is_due = deputy.life.get(Life::is_stop_requested)
+        && deputy.status.lock().awaits_continue
+        && deputy.read_state().is_some_and(|state| state.is_stopped)
+        && std::mem::take(&mut deputy.status.lock().awaits_continue);
+    if is_due && let Err(error) = afield_linux::process::kill(deputy.pid, libc::SIGCONT) {
+        tracing::warn!(pid = %deputy.pid, "its deputy cannot be continued: {error}");
     }
 }
 
