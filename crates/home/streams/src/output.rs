@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use afield_file_service::chain::Extent;
 use afield_file_service::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
+use afield_home_sys::process::read_limit;
 use afield_home_sys::terminal::Device;
 use afield_linux::{Errno, Pid, proc};
 use afield_rerun::files::ChangeRecorder;
@@ -265,5 +266,7 @@ fn pipe_credit(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> 
 
 /// Returns whether a process has a file size limit (`RLIMIT_FSIZE`).
 pub fn is_limited(pid: Pid) -> bool {
-    proc::soft_limit(pid, rustix::process::Resource::Fsize) != Some(u64::MAX)
+    // This runs every second for each job with an output file. `/proc` is far slower, but shows any user's processes.
+    let limit = read_limit(pid, libc::RLIMIT_FSIZE).ok().map(|(soft, _)| soft);
+    limit.or_else(|| proc::soft_limit(pid, rustix::process::Resource::Fsize)) != Some(u64::MAX)
 }

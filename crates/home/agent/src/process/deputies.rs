@@ -76,6 +76,8 @@ pub struct DeputyEntry {
     pub tally: Mutex<Tally, rank::DeputyRecord>,
     /// Whether the deputy has sent anything since the last search for stopped deputies.
     pub has_reported: AtomicBool,
+    /// Whether the life cycle may have a debt on record.
+    pub may_owe: AtomicBool,
     /// The deputy's CPU time and nice value when `stat` last showed that it was not stopped.
     last_running: Mutex<Option<(Duration, i8)>>,
     /// `/proc/PID/wchan`, which shows where the main thread sleeps. Opened on first use.
@@ -113,6 +115,7 @@ impl DeputyEntry {
             status: Mutex::default(),
             tally: Mutex::default(),
             has_reported: AtomicBool::new(true),
+            may_owe: AtomicBool::new(false),
             last_running: Mutex::default(),
             wchan: OnceLock::new(),
             announced: OnceLock::new(),
@@ -390,6 +393,12 @@ impl DeputyEntry {
     /// kind `operation`.
     pub fn count_answer(&self, operation: Operation, bytes: usize) {
         self.tally.lock().add_answer(Cause::HomeCall, operation, bytes);
+    }
+
+    /// Returns whether the deputy has not run since it was last seen not to be stopped. It has to run in order to stop.
+    pub fn has_slept(&self) -> bool {
+        let last = *self.last_running.lock();
+        last.is_some_and(|(cpu, _)| afield_home_sys::process::cpu_time(self.pid) == Some(cpu))
     }
 
     /// Reads from `/proc` whether the deputy is stopped, and its nice value.

@@ -9,6 +9,7 @@ use afield_rpc::CallError;
 
 use super::Deaths;
 use super::fencing::KILL_TIME;
+use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::session::error::SessionError;
 use crate::session::parts::WeakPart;
@@ -21,9 +22,11 @@ const EXIT_TIME: Duration = Duration::from_millis(50);
 impl Deaths {
     /// Has a reachable node confirm the closes, kills and evictions that home holds back. Call periodically.
     pub(crate) fn confirm(&self, this: &WeakPart<Self>) {
-        for job in self.guests.jobs() {
-            self.confirm_closes(this, &job);
-            self.confirm_kill(this, &job);
+        for deputy in self.guests.all_deputies() {
+            if deputy.pid == deputy.job {
+                self.confirm_closes(this, &deputy);
+            }
+            self.confirm_kill(this, &deputy.job_record);
         }
         self.confirm_evictions(this);
         self.confirm_drains(this);
@@ -68,8 +71,9 @@ impl Deaths {
     ///
     /// The node must first confirm that the guest still runs. If the guest has died instead, the deputy may need
     /// those descriptors to restart the job.
-    fn confirm_closes(&self, this: &WeakPart<Self>, job: &Job) {
-        let (Some(journal), Some(first)) = (job.recovery.journal(), self.guests.deputy(job.pid)) else {
+    fn confirm_closes(&self, this: &WeakPart<Self>, first: &Arc<DeputyEntry>) {
+        let job = &first.job_record;
+        let Some(journal) = job.recovery.journal() else {
             return;
         };
 
@@ -83,7 +87,11 @@ impl Deaths {
             job.recovery.closed.lock().get_or_insert_with(Instant::now);
         }
 
-        let shared = Arc::clone(journal);
+        if !is_due {
+            return;
+        }
+
+        let (shared, first) = (Arc::clone(journal), Arc::clone(first));
         let release = move |deaths: &Self, guests: Option<Vec<Pid>>| match guests {
             Some(guests) if guests.contains(&first.pid) => {
                 deaths
@@ -92,7 +100,7 @@ impl Deaths {
             }
             _ => shared.note_closed(),
         };
-        if is_due && !self.ask_guests(this, release) {
+        if !self.ask_guests(this, release) {
             journal.note_closed();
         }
     }

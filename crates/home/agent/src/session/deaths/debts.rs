@@ -5,13 +5,14 @@
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use afield_life::home::DEBT_TIME_MAX;
 
 use super::Deaths;
 use crate::files::unlocks::Debt;
-use crate::process::lives::{Life, LifeEvent};
+use crate::process::lives::LifeEvent;
 use crate::session::error::SessionError;
 
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -29,17 +30,17 @@ impl Deaths {
 
         for deputy in self.guests.all_deputies() {
             let (pid, oldest) = (deputy.pid, oldest.get(&deputy.pid).copied());
-            if oldest.is_none() && !deputy.life.get(Life::is_needed) {
+            if oldest.is_none() && !deputy.may_owe.swap(false, Ordering::AcqRel) {
                 continue;
             }
 
             let now = EPOCH.elapsed();
-            if self
+            let handled = self
                 .guests
                 .life_cycle()
-                .handle(&deputy, LifeEvent::Owes { oldest, now })?
-                .fails_job
-            {
+                .handle(&deputy, LifeEvent::Owes { oldest, now });
+            deputy.may_owe.fetch_or(oldest.is_some(), Ordering::AcqRel);
+            if handled?.fails_job {
                 let why = format!(
                     "process {pid} has not completed an unlock, a setting or a store to a mapped file at home for {} s, \
                      and was ended because other processes wait for it; check for a debugger or a stalled file system",

@@ -1,7 +1,8 @@
 //! Finds the deputies that another process has stopped, continued or reniced.
 //!
 //! The kernel reports a stop only to the parent, and never a new priority. A parent that is a deputy forwards
-//! the `SIGCHLD`, so its children need no polling while it sends nothing.
+//! the `SIGCHLD`, so its children need no polling while it sends nothing. Any other deputy that sleeps costs one system call
+//! in each round, which has to stay cheap for a thousand jobs.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -18,10 +19,19 @@ impl LifeCycle<'_> {
     /// have changed their own priority.
     pub(crate) fn watch(&self, mut is_thorough: bool) -> Result<(), SessionError> {
         let deputies = self.deputies.all();
-        let quiet = deputies.iter().filter(|deputy| is_quiet(deputy));
-        let quiet: HashSet<Pid> = quiet.map(|deputy| deputy.pid).collect();
+        let reported = deputies
+            .iter()
+            .filter(|deputy| deputy.has_reported.swap(false, Ordering::AcqRel));
+        let reported: HashSet<Pid> = reported.map(|deputy| deputy.pid).collect();
+        let has_reported = |deputy: &DeputyEntry| !reported.is_empty() && reported.contains(&deputy.pid);
+
+        let is_quiet = |deputy: &DeputyEntry| !has_reported(deputy) && would_report(deputy);
         let (unchanged, suspects): (Vec<_>, Vec<_>) = deputies.iter().partition(|deputy| {
-            quiet.contains(&deputy.pid) && deputy.parent.is_some_and(|parent| quiet.contains(&parent))
+            let parent = deputy
+                .parent
+                .and_then(|parent| self.deputies.lock().get(parent).cloned());
+            parent.is_some_and(|parent| is_quiet(&parent) && is_quiet(deputy))
+                || !is_thorough && !has_reported(deputy) && deputy.has_slept()
         });
 
         for deputy in suspects {
@@ -77,10 +87,9 @@ pub(crate) fn continue_if_due(deputy: &DeputyEntry) {
     }
 }
 
-/// Returns whether a deputy has sent nothing since the last call, although it would report a child's stop.
-fn is_quiet(deputy: &DeputyEntry) -> bool {
-    !deputy.has_reported.swap(false, Ordering::AcqRel)
-        && deputy.job_record.reports_stops()
+/// Returns whether a deputy would report a child's stop.
+fn would_report(deputy: &DeputyEntry) -> bool {
+    deputy.job_record.reports_stops()
         && deputy
             .life
             .get(|life| !life.is_stopped() && !life.is_paused() && !life.is_needed())
