@@ -305,6 +305,8 @@ pub trait Home {
     /// When the deputy continues, home resumes the guest with [`Node::release`]. If home's kernel does not
     /// stop the deputy, home resumes the guest immediately. So it does if the signal `is_relayed` from home, and
     /// `SIGCONT` has followed it there.
+    ///
+    /// If `signal` is `SIGCONT`, the stop that was last reported has ended on the node, and home continues the deputy.
     #[maybe]
     fn stop(&self, pid: Pid, signal: u32, is_relayed: bool);
     /// Tells home that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The
