@@ -256,7 +256,7 @@ fn post_op_attributes() {
     run(&good, |_, bytes| {
         if let Ok(all) = post_op::decode(bytes) {
             assert!(all.inodes.len() <= RECORDS_MAX);
-            if all.spares.is_empty() && all.names.is_empty() {
+            if all.spares.is_empty() && all.names.is_empty() && all.file_systems.is_empty() {
                 assert_eq!(encode(&all.inodes), bytes);
             }
         }

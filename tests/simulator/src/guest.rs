@@ -62,7 +62,7 @@ async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, 
     }));
 
     node.enter(thread, call);
-    if let (Call::Unlock | Call::Close, Some(_)) = (call, &open) {
+    if let (Call::Unlock | Call::Share | Call::Close, Some(_)) = (call, &open) {
         node.unlock(thread);
     }
     let result = match execute(node, thread, open, call).await {
@@ -70,8 +70,10 @@ async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, 
         Err(Errno::ESTALE) if call.has_path() => Err(Errno::EAGAIN),
         result => result,
     };
-    if let (Call::Lock, Some(file), Ok(())) = (call, &open, result) {
+    if let (Call::Lock | Call::Share, Some(file), Ok(())) = (call, &open, result) {
         node.lock(thread, file.inode.number);
+        // A read lock may overlap with others of its kind, so it counts only for this moment.
+        (*call == Call::Share).then(|| node.unlock(thread));
     }
 
     let value = thread.seen.borrow().iter().find_map(|(_, fact, _)| match fact {
@@ -136,8 +138,14 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         }
         Call::Truncate(size) => kernel.truncate(thread, file?, size).await,
         Call::Sync => kernel.sync(thread, file?).await,
-        Call::Lock => kernel.flock(thread, file?, libc::F_WRLCK).await,
-        Call::Unlock => kernel.flock(thread, file?, libc::F_UNLCK).await,
+        Call::Lock => kernel.lock(thread, file?, libc::F_WRLCK).await,
+        Call::Unlock => kernel.lock(thread, file?, libc::F_UNLCK).await,
+        Call::Share => kernel.lock(thread, file?, libc::F_RDLCK).await,
+        Call::FileSystem => {
+            let figures = kernel.file_system(thread, file?).await?;
+            node.see_free_space(thread, figures.blocks_free as usize);
+            Ok(())
+        }
         Call::Chmod(ref path, mode) => kernel.chmod(thread, &target(path).await?, mode).await,
         Call::SetTime(ref path, seconds) => {
             kernel

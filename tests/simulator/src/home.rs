@@ -243,6 +243,7 @@ impl SimulatedAgent {
         if opcode.changes_names() || matches!(opcode, Opcode::Write | Opcode::SetAttributes | Opcode::Open) {
             history.record(opcode == Opcode::Write);
         }
+        crate::lockers::stamp(opcode, &mut reply, history.now);
         let body = reply.get(size_of::<ReplyHeader>()..).unwrap_or_default();
         if let (Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink, Ok((entry, _))) =
             (opcode, EntryReply::read_from_prefix(body))

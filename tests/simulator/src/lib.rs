@@ -14,15 +14,16 @@
 //! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
 //! compare in the same way, which they usually do.
 //!
-//! Further runs shrink every [`Limit`], or have all processes store into `columns` of one mapped file.
+//! Further runs shrink every [`Limit`], have all processes store into `columns` of one mapped file, or make the guests `lockers`.
 //!
-//! Not covered are loads from mappings, record locks, waits for locks, retained files, mount points, and `/proc`.
+//! Not covered are loads from mappings, record locks in deputies, waits for locks, retained files, mount points, and `/proc`.
 
 mod columns;
 mod freshness;
 mod guest;
 mod home;
 mod kernel;
+mod lockers;
 mod node;
 mod oracle;
 mod protocols;

@@ -23,6 +23,7 @@ use crate::columns::SmallDisk;
 use crate::freshness::{Bounds, Freshness};
 use crate::home::{Upward, answered_by, describe};
 use crate::kernel::{Kernel, NEW_FILE, Queued, Result, Submitted, Thread, pid_of};
+use crate::lockers::FreeSpace;
 use crate::oracle::{Acknowledged, Change, Fact, Number, Observation};
 use crate::script::{Call, GUESTS};
 use crate::tasks::{Lock, preempt, until};
@@ -78,6 +79,7 @@ pub struct State {
     pub log: Vec<String>,
     pub tokens: Vec<String>,
     pub observations: Vec<Observation>,
+    pub free_space: Vec<FreeSpace>,
     pub acknowledged: Vec<Acknowledged>,
     /// The files that guests have held an exclusive lock on, from one event to another.
     pub locks: Vec<(Number, usize, usize)>,
@@ -120,6 +122,7 @@ impl Node {
             log: Vec::new(),
             tokens: Vec::new(),
             observations: Vec::new(),
+            free_space: Vec::new(),
             acknowledged: Vec::new(),
             locks: Vec::new(),
         };
@@ -212,6 +215,12 @@ impl Node {
         validates
             .filter(|_| activity.is_locking)
             .inspect(|(_, time)| state.freshness.polled(*time));
+    }
+
+    pub fn see_free_space(&self, thread: &Thread, time: usize) {
+        let state = &mut *self.state.borrow_mut();
+        let Activity { begun, known, .. } = state.guests[thread.guest];
+        state.free_space.push(FreeSpace { begun, known, time });
     }
 
     pub fn lock(&self, thread: &Thread, file: Number) {
@@ -307,6 +316,7 @@ impl Node {
         };
         let mut context = RequestContext {
             caller: thread.map(caller),
+            has_lock_owners: self.kernel.has_record_locks.get(),
             may_spool: matches!(opcode, Opcode::Write | Opcode::Flush) && reserve(&mut state.spool),
             copy: (request.opcode == Opcode::Write).then(|| request.bytes.to_vec()),
             ..RequestContext::default()

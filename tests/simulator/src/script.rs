@@ -9,6 +9,7 @@ use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::columns::{self, Store};
+use crate::lockers;
 use crate::protocols::Protocol;
 
 pub const NODES: usize = 2;
@@ -38,6 +39,10 @@ pub enum Call {
     Sync,
     Lock,
     Unlock,
+    /// Takes a record lock for reading.
+    Share,
+    /// `fstatfs`.
+    FileSystem,
     /// Without a path, these two change the open file.
     Chmod(Option<String>, u32),
     SetTime(Option<String>, u32),
@@ -63,7 +68,11 @@ impl Call {
             self,
             Close | Fstat | Read(..) | Write(..) | Store(_) | Truncate(_) | Sync | Lock | Unlock
         );
-        !is_on_file && !matches!(self, Chmod(None, _) | SetTime(None, _) | Message)
+        !is_on_file
+            && !matches!(
+                self,
+                Chmod(None, _) | SetTime(None, _) | Message | Share | FileSystem
+            )
     }
 }
 
@@ -87,6 +96,8 @@ pub struct Plan {
     pub schedule: u64,
     pub has_outages: bool,
     pub has_small_limits: bool,
+    /// Whether the guests take record locks as a contained job does, instead of `flock`.
+    pub has_record_locks: bool,
 }
 
 struct Author {
@@ -100,7 +111,7 @@ struct Author {
 }
 
 impl Plan {
-    /// Returns the runs of a seed. Three seeds in seven have a second one, with small limits, with mapped stores, or with both.
+    /// Returns the runs of a seed. Five seeds in seven have a second one: with small limits, mapped stores or both, or with lockers.
     pub fn all(seed: u64) -> impl Iterator<Item = Self> {
         let first = Self::new(seed);
         let mut second = Self {
@@ -114,7 +125,15 @@ impl Plan {
                 .collect();
             second.intrusion = None;
         }
-        std::iter::once(first).chain((seed % 7 < 3).then_some(second))
+        if matches!(seed % 7, 3 | 4) {
+            let mut random = Rng::with_seed(seed);
+            second.has_record_locks = seed % 7 == 4;
+            for script in &mut second.scripts[..NODES * GUESTS] {
+                *script = lockers::script(&mut random, second.has_record_locks);
+            }
+            second.intrusion = None;
+        }
+        std::iter::once(first).chain((seed % 7 < 5).then_some(second))
     }
 
     fn new(seed: u64) -> Self {
@@ -176,12 +195,16 @@ impl Plan {
                 .copied()
                 // Another draw would change the schedules of the seeds that have found faults.
                 .filter(|it| {
-                    !matches!(it, Shortcut::TerminalState | Shortcut::Edits) && random.u8(..10) < share_off
+                    !matches!(
+                        it,
+                        Shortcut::TerminalState | Shortcut::Edits | Shortcut::FreeSpace
+                    ) && random.u8(..10) < share_off
                 })
                 .collect(),
             schedule: random.u64(..),
             has_outages: seed % 4 == 3,
             has_small_limits: false,
+            has_record_locks: false,
         };
 
         // Home allows these only on the types of local file systems, which the tree really has.
@@ -414,13 +437,14 @@ impl fmt::Display for Plan {
         let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
         writeln!(
             f,
-            "  scopes {:?}, steps {:?}, owned {}, content caches {:?}, shared {:?}, small limits {}, off {off:?}",
+            "  scopes {:?}, steps {:?}, owned {}, content caches {:?}, shared {:?}, small limits {}, record locks {}, off {off:?}",
             self.scopes,
             self.has_step,
             self.is_owned,
             self.has_content_cache,
             self.shared,
-            self.has_small_limits
+            self.has_small_limits,
+            self.has_record_locks
         )?;
 
         for (index, script) in self

@@ -127,6 +127,10 @@ impl<'a> World<'a> {
             };
             let session = SimulatedAgent::new(tree.path(), &coherence, has_cache, plan.disabled);
             plan.shared.inspect(|client| session.files.assume_shared(*client));
+            if plan.has_record_locks {
+                node.kernel.has_record_locks.set(true);
+                session.files.open_files.owner_locks.enable();
+            }
             plan.is_owned.then(|| session.own_tree());
             Machine {
                 is_exact: plan.is_exact(index),
@@ -465,6 +469,10 @@ impl<'a> World<'a> {
                 .history
                 .check(&state.observations, &state.acknowledged, &session.numbers);
             checked.map_err(|(event, text)| (event, on_node(text)))?;
+            for seen in &state.free_space {
+                let checked = seen.check(&state.acknowledged);
+                checked.map_err(|text| (seen.begun, on_node(text)))?;
+            }
             let number = |file| session.numbers.get(&file).copied().unwrap_or(file);
             locks.extend(
                 state

@@ -13,7 +13,7 @@
 //! | modules | purpose |
 //! |---|---|
 //! | [`request`] | FUSE requests and replies |
-//! | `attribute_changes`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
+//! | `attribute_changes`, `free_space`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
 //! | `caches` | what home has said about names and inodes, and what guests have changed since |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
 //! | `gate` | the frames that wait for an invalidation |
@@ -26,6 +26,7 @@ mod attribute_changes;
 mod caches;
 mod client;
 pub mod contents;
+mod free_space;
 mod gate;
 mod locks;
 mod own_sizes;

@@ -22,6 +22,25 @@ pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 /// With more owners of record locks on one file, every close of it waits for home.
 const OWNERS_MAX: usize = 1024;
 
+/// A contained job's request for a record lock of type `F_WRLCK`.
+#[derive(Debug)]
+pub(crate) struct WriteLock {
+    pub unique: u64,
+    pub record: LockRequest,
+    pub is_granted: bool,
+}
+
+impl WriteLock {
+    /// Returns whether the owner in `record` holds its whole range by this lock.
+    pub fn covers(&self, record: &LockRequest) -> bool {
+        let (held, wanted) = (self.record.lock, record.lock);
+        self.is_granted
+            && self.record.owner == record.owner
+            && held.start <= wanted.start
+            && wanted.end <= held.end
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Locks {
     /// The inodes on which guests have requested any lock, each with the owners that may hold record locks, which their closes
@@ -32,6 +51,8 @@ pub struct Locks {
     /// By handle, the processes and lock owners that have taken record locks through a shared handle, unless a `FLUSH`
     /// has shown that the kernel reports its closes.
     pub(crate) unflushed: HashMap<u64, BTreeSet<(Pid, u64)>>,
+    /// By inode, a write lock that no other request to lock, unlock or close the file has overlapped or followed.
+    pub(crate) write_locks: HashMap<u64, WriteLock>,
     probe_next: u32,
     /// The handles that probes have revealed, by probe ID.
     probed: HashMap<u32, u64>,
@@ -68,6 +89,14 @@ impl Locks {
 
     pub(crate) fn forget(&mut self, inode: u64) {
         self.inodes.remove(&inode);
+        self.write_locks.remove(&inode);
+    }
+
+    /// Records that home has granted the request `unique` for a lock on `inode`.
+    pub(crate) fn granted(&mut self, inode: u64, unique: u64) {
+        if let Some(lock) = self.write_locks.get_mut(&inode) {
+            lock.is_granted |= lock.unique == unique;
+        }
     }
 
     /// Returns whether any open file may hold an `flock` or open file description lock.

@@ -122,6 +122,8 @@ pub enum Purpose {
         read: CachedRead,
         request: Vec<u8>,
     },
+    /// The `RELEASE` of a locked file, after which this handle of home may return to the cache.
+    Keeps(u64),
     /// A request for a lock, which may block at home.
     Lock {
         is_interrupted: bool,

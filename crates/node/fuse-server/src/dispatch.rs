@@ -152,10 +152,20 @@ pub(crate) fn serve_one(server: &Arc<FuseServer>, request: Request<'_>) -> Resul
         Opcode::Lookup if server.proc.wants(server, &request) => server.proc.request(server, request),
         // Home can copy only between files in its tree. On `EXDEV` the kernel does the copy itself.
         Opcode::CopyRange | Opcode::CopyRange64 if copies_own(&request)? => Err(Errno::EXDEV),
-        _ if request.header.inode & (HANDLE | HIDDEN | SPECIAL) != 0 => server.proxies.serve(&request),
+        _ if request.header.inode & (HANDLE | HIDDEN | SPECIAL) != 0 => serve_proxy(server, &request),
         _ if request.header.inode & PROC != 0 => server.proc.request(server, request),
         _ => server.home.request(server, request),
     }
+}
+
+fn serve_proxy(server: &FuseServer, request: &Request<'_>) -> Result<Outcome, Errno> {
+    let outcome = server.proxies.serve(request);
+
+    // An inherited descriptor may be a file. Figures that are requested from now on follow the write.
+    if request.opcode == Opcode::Write && server.tree.cached().free_space.is_tracked() {
+        server.tree.client().free_space.forget();
+    }
+    outcome
 }
 
 /// Returns whether either file of a FUSE `copy_file_range` is a synthetic inode. The node creates such inodes

@@ -16,10 +16,12 @@
 //!
 //! Up to [`SPARES_MAX`] further records describe spare inodes. A record with [`HELD`] is the last, and the rest of the frame
 //! has the directory's names, each followed by a NUL.
+//!
+//! The reply to an open or a lock may also have up to [`FILE_SYSTEMS_MAX`] of the shorter [`FileSystemRecord`]s.
 
 use std::ffi::CStr;
 
-use afield_abi::fuse::Attributes;
+use afield_abi::fuse::{Attributes, FileSystemReply};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::deferred::{NAMES_MAX, SPARES_MAX};
@@ -28,6 +30,9 @@ use crate::wire::WireError;
 /// Maximum number of attribute records in one FUSE reply. After a request that modifies files, home appends
 /// the new attributes of the affected inodes to its reply.
 pub const RECORDS_MAX: usize = 3;
+
+/// Maximum number of [`FileSystemRecord`]s in one reply.
+pub const FILE_SYSTEMS_MAX: usize = 8;
 
 /// Inode flag: home watches this directory's entries for changes. After removing a name, the node may
 /// therefore cache that the name does not exist.
@@ -62,6 +67,9 @@ pub const HAS_ACLS: u32 = 1 << 11;
 /// Inode flag, with [`DEFERRABLE`]: the directory has no extended attribute, such as a label, that a new file would get too.
 pub const NO_XATTRS: u32 = 1 << 12;
 
+/// The flags of a [`FileSystemRecord`].
+pub const FILE_SYSTEM: u32 = 1 << 16;
+
 const ALL_FLAGS: u32 = ENTRIES_WATCHED
     | NO_CAPABILITIES
     | EMPTY
@@ -82,6 +90,19 @@ pub struct PostOp {
     pub spares: Vec<PostOpAttributes>,
     /// The entries of the directory with [`HELD`].
     pub names: Vec<Box<[u8]>>,
+    pub file_systems: Vec<FileSystemRecord>,
+}
+
+/// The result of `statfs` on a file, just after the request. No invalidation follows when it changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct FileSystemRecord {
+    /// Home's inode id.
+    pub inode: u64,
+    /// Always [`FILE_SYSTEM`].
+    pub flags: u32,
+    pub padding: u32,
+    pub figures: FileSystemReply,
 }
 
 /// An inode's attributes just after a modifying FUSE request. Home appends them to its reply.
@@ -120,6 +141,15 @@ pub fn decode(mut bytes: &[u8]) -> Result<PostOp, WireError> {
     const MALFORMED: WireError = WireError::Malformed("aftermath");
     let mut all = PostOp::default();
     while !bytes.is_empty() {
+        if let Ok((record, rest)) = FileSystemRecord::read_from_prefix(bytes)
+            && record.flags == FILE_SYSTEM
+            && all.file_systems.len() < FILE_SYSTEMS_MAX
+        {
+            all.file_systems.push(record);
+            bytes = rest;
+            continue;
+        }
+
         let (after, rest) = PostOpAttributes::read_from_prefix(bytes).map_err(|_| MALFORMED)?;
         let is_born = after.flags & HAS_BIRTH_TIME != 0;
         let has_birth = (after.birth, after.birth_nanoseconds) != (0, 0);
@@ -181,5 +211,17 @@ mod tests {
         ] {
             assert!(decode(bad.as_bytes()).is_err());
         }
+    }
+
+    #[test]
+    fn file_system_records_are_bounded() {
+        let record = FileSystemRecord {
+            inode: 7,
+            flags: FILE_SYSTEM,
+            ..FileSystemRecord::default()
+        };
+        let repeat = |count| decode(&record.as_bytes().repeat(count)).map(|all| all.file_systems);
+        assert_eq!(repeat(FILE_SYSTEMS_MAX).unwrap(), [record; FILE_SYSTEMS_MAX]);
+        assert!(repeat(FILE_SYSTEMS_MAX + 1).is_err() && repeat(FILE_SYSTEMS_MAX + 2).is_err());
     }
 }

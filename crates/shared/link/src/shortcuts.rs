@@ -88,6 +88,8 @@ shortcuts! {
     BirthTimes "birth-times",
     /// Answers `access`, `readlink`, and queries for absent extended attributes.
     Queries "queries",
+    /// Answers `statfs` from the figures that have just come with an open or a lock.
+    FreeSpace "free-space",
     /// Reads what guests have written to a file.
     NewFiles "new-files",
     /// Skips `ftruncate` of a removed, empty file.
@@ -96,7 +98,7 @@ shortcuts! {
     WriteBehind "write-behind",
     /// Merges small consecutive writes.
     Coalescing "coalescing",
-    /// Completes an unlock before home has executed it.
+    /// Completes an unlock before home has executed it, also a contained job's by a downgrade or `close`.
     UnlockBehind "unlock-behind",
     /// Knows that a removed name is absent, and that a new directory is empty.
     OwnChanges "own-changes",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::script;
+use afield_e2e::{Arena, Mode, require, script};
 
 use crate::common::trees::arena;
 
@@ -25,6 +25,25 @@ fn compete(scenario: &str) {
 #[test]
 fn no_update_is_lost_under_any_kind_of_lock() {
     compete("Counters");
+}
+
+#[test]
+fn a_contender_finds_each_lock_as_the_job_has_left_it() {
+    require(&["python3"]);
+    // No other process may change the free space.
+    let mut arena = Arena::undisturbed(Mode::TCP);
+    arena.start_node();
+    arena.start_delay(Duration::from_millis(5));
+    arena.write("contender.py", script!("exclusion/contender.py"));
+
+    let afield = arena.bin().join("afield");
+    let run = format!("{} run --stay --on {}", afield.display(), arena.node_address());
+    for command in ["env", &run, &run.replace("--stay", "--contain")] {
+        arena.prepare(&format!(
+            "rm -f shared home?; /usr/bin/python3 -S contender.py {command}"
+        ));
+    }
+    arena.expect_clean();
 }
 
 #[test]

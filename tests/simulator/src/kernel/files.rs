@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use afield_abi::fuse::{
-    AttributesReply, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_FLOCK, LockRequest, Opcode,
-    OpenReply, OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest, SetAttributesRequest, WriteRequest,
-    open_reply_flag, set_flag,
+    AttributesReply, CreateRequest, EntryReply, FileLock, FileSystemReply, FlushRequest, LOCK_FLOCK,
+    LockRequest, Opcode, OpenReply, OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest,
+    SetAttributesRequest, WriteRequest, open_reply_flag, set_flag,
 };
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
@@ -145,6 +145,7 @@ impl Kernel {
         let was_killed = thread.is_killed.replace(false);
         let request = FlushRequest {
             handle: file.handle,
+            lock_owner: thread.guest as u64,
             ..FlushRequest::default()
         };
         let result = self
@@ -404,16 +405,28 @@ impl Kernel {
         .map(drop)
     }
 
-    /// `flock` without waiting.
-    pub async fn flock(&self, thread: &Rc<Thread>, file: &File, kind: i32) -> Result<()> {
+    pub async fn file_system(&self, thread: &Rc<Thread>, file: &File) -> Result<FileSystemReply> {
+        Ok(record(
+            &self.ask(thread, Opcode::FileSystem, &file.inode, &[]).await?,
+        ))
+    }
+
+    /// Locks or unlocks the whole file, without waiting.
+    pub async fn lock(&self, thread: &Rc<Thread>, file: &File, kind: i32) -> Result<()> {
+        let is_record = self.has_record_locks.get();
+        if is_record && kind == libc::F_WRLCK {
+            file.require(libc::O_RDONLY)?;
+        }
+
         let request = LockRequest {
             handle: file.handle,
+            owner: thread.guest as u64,
             lock: FileLock {
                 end: i64::MAX as u64,
                 kind: kind as u32,
                 ..FileLock::default()
             },
-            flags: LOCK_FLOCK,
+            flags: if is_record { 0 } else { LOCK_FLOCK },
             ..LockRequest::default()
         };
         self.ask(thread, Opcode::SetLock, &file.inode, &[request.as_bytes()])

@@ -114,6 +114,8 @@ pub struct Kernel {
     pub targets: RefCell<HashMap<usize, (u64, String)>>,
     /// The stores that guests have made to mapped pages.
     pub stores: RefCell<Vec<Store>>,
+    /// Whether guests use `fcntl` instead of `flock`.
+    pub has_record_locks: Cell<bool>,
     /// A violation that needs no history.
     pub violation: RefCell<Option<String>>,
 }
@@ -188,6 +190,7 @@ impl Kernel {
             changing: RefCell::default(),
             targets: RefCell::default(),
             stores: RefCell::default(),
+            has_record_locks: Cell::new(false),
             violation: RefCell::default(),
         }
     }

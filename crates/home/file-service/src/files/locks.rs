@@ -160,9 +160,11 @@ fn lock_now(
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
     let inode = request.header.inode;
-    let wait = opcode == Opcode::SetLockWait;
     let behind = record.flags & LOCK_ASYNC != 0;
-    if behind && record.lock.kind as i32 != libc::F_UNLCK {
+    let wait = opcode == Opcode::SetLockWait && !behind;
+    let is_owned = record.flags & (LOCK_FLOCK | LOCK_OFD) == 0 && open_files.owner_locks.is_enabled();
+    let may_downgrade = is_owned && record.lock.kind as i32 == libc::F_RDLCK;
+    if behind && record.lock.kind as i32 != libc::F_UNLCK && !may_downgrade {
         return Err(Errno::INVAL);
     }
 
@@ -177,7 +179,7 @@ fn lock_now(
 
     let file = open_files.open_file(record.handle, inode)?;
     let mut lock = to_home(&record.lock)?;
-    if record.flags & LOCK_OFD == 0 && open_files.owner_locks.is_enabled() {
+    if is_owned {
         let owner = open_files
             .owner_locks
             .owner(&file, record.owner, record.lock.pid)?;

@@ -29,6 +29,7 @@
 //! | `shared` | changes by other clients of a shared file system |
 //! | `contents`, `cache_file` | hashes and inline data for the content cache; what outlasts the agent |
 //! | [`prefetch`] | replies sent before they are requested |
+//! | `free_space` | results of `statfs` that come with an open or a lock |
 //! | `labels` | SELinux labels of new files |
 //! | `atime`, `quiet` | effect of reads on the atime, and reads without one |
 //! | `attributes`, `names`, `open`, `data`, `directory`, `xattr`, `locks`, `working_directory` | request handlers |
@@ -50,6 +51,7 @@ mod delegation;
 mod descriptor_budget;
 mod devices;
 mod directory;
+mod free_space;
 mod hash;
 pub mod init;
 pub(crate) mod inodes;
@@ -250,6 +252,7 @@ pub struct FileService {
     pub deferral: Deferral,
     delegations: Delegations,
     changes: Changes,
+    free_space: free_space::FreeSpace,
 }
 
 impl FileService {
@@ -286,6 +289,7 @@ impl FileService {
             deferral: Deferral::new(&tree, &cache, options.speculates),
             delegations: Delegations::new(&tree, &cache),
             changes: Changes::default(),
+            free_space: Default::default(),
             tree,
             cache,
             open_files,
@@ -340,6 +344,9 @@ impl FileService {
                         spares: &self.names.spares,
                     };
                     post_op.append(opcode, whole, reply, start);
+                    if self.deferral.is_enabled && self.cache.coherence().is_some() {
+                        self.free_space.append(&self.tree, opcode, &request.header, reply);
+                    }
                 }
                 outcome
             }

@@ -2,8 +2,10 @@
 //!
 //! Read-only opens of a cacheable file share one handle at home if their flags match. This is safe because
 //! home keeps no file offset. Each open gets a node-allocated handle ([`LOCAL`]) that maps to the shared one.
-//! Locking a file requires an unshared handle. Once a change to the file invalidates a handle, the handle is
-//! not reused, and is closed with its last user.
+//! Once a change to the file invalidates a handle, the handle is not reused, and is closed with its last user.
+//!
+//! Locking a file requires an unshared handle, so the cache *lends* its own to an only user. It takes the handle back
+//! when that user has closed the file, and home has confirmed that no lock is left.
 //!
 //! The node's handle contains the shared one's *slot*, so an open and its release change only counters, and any number
 //! of threads can serve them at once.
@@ -59,6 +61,16 @@ pub struct OpenKey {
     pub flags: u32,
     /// The inode is opened as a directory.
     pub directory: bool,
+}
+
+impl OpenKey {
+    fn for_reading(inode: u64) -> Self {
+        Self {
+            inode,
+            flags: 0,
+            directory: false,
+        }
+    }
 }
 
 /// A file handle for home to close, with the file's inode and open flags.
@@ -126,6 +138,8 @@ pub struct OpenFileCache {
     free_slots: Vec<u16>,
     /// The open files that have or await their own handle at home.
     local: HashMap<u64, LocalHandle>,
+    /// By inode, home's handle that was lent last, unless it has been invalidated since.
+    lent: HashMap<u64, u64>,
     /// The dormant files by [`CachedHandle::order`], and the reverse.
     dormant: BTreeMap<u64, OpenKey>,
     dormant_order: HashMap<OpenKey, u64>,
@@ -287,9 +301,26 @@ impl OpenFileCache {
         // The only user takes over the home handle.
         let home = local.home;
         local.own = true;
+        if !held.ended && held.way == OpenKey::for_reading(held.way.inode) {
+            self.lent.insert(held.way.inode, home);
+        }
         self.end(home);
         self.drop_held(home);
         Some(ExclusiveHandle::Ready(home))
+    }
+
+    /// Returns whether the cache wants the handle `home` of `inode` back from the open file that [owns](Self::own) it.
+    pub fn is_lent(&self, inode: u64, home: u64) -> bool {
+        !self.at_once && self.lent.get(&inode) == Some(&home)
+    }
+
+    /// Caches a lent handle again if home has found that it `is_reusable`. Returns it if home must close it instead.
+    pub fn take_back(&mut self, inode: u64, home: u64, is_reusable: bool) -> Option<HandleToClose> {
+        let way = OpenKey::for_reading(inode);
+        match self.is_lent(inode, home) && self.lent.remove(&inode).is_some() && is_reusable {
+            true => self.hold_unused(way, home),
+            false => Some((home, way)),
+        }
     }
 
     /// Gives the node's open file `number` exclusive use of a newly opened handle at home, passed as `home`.
@@ -381,6 +412,7 @@ impl OpenFileCache {
             }
         }
 
+        self.lent.remove(&inode);
         let all = self.inodes.get(&inode).cloned().unwrap_or_default();
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
@@ -390,6 +422,7 @@ impl OpenFileCache {
     pub fn invalidate_all(&mut self) -> Vec<HandleToClose> {
         self.dormant.clear();
         self.dormant_order.clear();
+        self.lent.clear();
         let mut all: Vec<u64> = self.held.keys().copied().collect();
         all.sort_unstable();
         all.into_iter().filter_map(|home| self.end(home)).collect()
@@ -602,6 +635,34 @@ mod tests {
         assert_eq!(locked as u16, later as u16);
         assert!(!opens.stays_open(locked));
         assert_eq!((opens.release(locked), opens.home(later)), (Err(40), Some(41)));
+    }
+
+    #[test]
+    fn a_lent_handle_returns_unless_it_is_invalid() {
+        let lend = || {
+            let mut opens = OpenFileCache::default();
+            let locked = opens.hold(WAY, 40).unwrap();
+            assert_eq!(opens.own(locked), Some(ExclusiveHandle::Ready(40)));
+            assert_eq!((opens.release(locked), opens.open(WAY)), (Err(40), None));
+            opens
+        };
+
+        let mut opens = lend();
+        assert_eq!(opens.take_back(7, 40, true), None);
+        assert_eq!(opens.open(WAY).and_then(|open| opens.home(open)), Some(40));
+
+        assert_eq!(lend().take_back(7, 40, false), Some((40, WAY)));
+        let events: [fn(&mut OpenFileCache); 4] = [
+            |opens| drop(opens.invalidate(7)),
+            |opens| drop(opens.invalidate_all()),
+            |opens| assert!(opens.hold(WAY, 41).is_some()),
+            OpenFileCache::close_at_once,
+        ];
+        for event in events {
+            let mut opens = lend();
+            event(&mut opens);
+            assert_eq!(opens.take_back(7, 40, true), Some((40, WAY)));
+        }
     }
 
     #[test]

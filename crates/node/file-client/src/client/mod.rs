@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
-//! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
+//! | [`answers`], [`opens`], [`locking`], [`file_systems`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
 //! | [`delegation`] | what the node answers about held files, and their return |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outage`] | what changes while home is away |
@@ -16,6 +16,7 @@ mod answers;
 mod changes;
 mod deferral;
 mod delegation;
+mod file_systems;
 mod hashes;
 mod interface;
 mod locking;
@@ -55,6 +56,7 @@ pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
 use crate::contents::Contents;
+use crate::free_space::FreeSpace;
 use crate::gate::Gate;
 use crate::locks::Locks;
 use crate::own_sizes::OwnSizes;
@@ -105,6 +107,7 @@ pub struct Client {
     outage: outage::Outage,
     own_sizes: OwnSizes,
     read_ahead: ReadAhead,
+    pub free_space: FreeSpace,
     spares: SpareInodes,
     /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
     has_rejection: bool,
@@ -144,6 +147,7 @@ impl Client {
             outage: outage::Outage::default(),
             own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
+            free_space: FreeSpace::default(),
             spares: SpareInodes::default(),
             has_rejection: false,
             locks: Locks::default(),
@@ -220,6 +224,7 @@ impl Client {
         }
 
         self.read_ahead.invalidate();
+        self.outdate_free_space(&frame);
         self.caches.begin_frame();
         if is_paging {
             return Ok(Some(frame));
@@ -273,6 +278,7 @@ impl Client {
 
     /// Takes the FUSE requests for home, oldest first.
     pub fn poll_transmit(&mut self) -> VecDeque<Vec<u8>> {
+        self.check_free_space();
         std::mem::take(&mut self.outbox)
     }
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use afield_abi::fuse::{
     Attributes, EntryReply, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
-    OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
+    OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, RequestHeader,
+    open_reply_flag, release_flag,
 };
 use afield_link::shortcuts::Shortcut;
 use afield_linux::arch::LARGE_FILE;
@@ -449,10 +450,12 @@ impl Client {
     /// Completes a `FLUSH`, and sends it home so that the reply confirms the earlier writes.
     pub(super) fn close_behind(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let handle = self.unlocked_handle(exchange)?;
-        if self.write_behind.closing(handle, self.now) != CloseMode::Behind {
-            return None;
-        }
+        (self.write_behind.closing(handle, self.now) == CloseMode::Behind)
+            .then(|| self.flush_behind(exchange, handle))?
+    }
 
+    /// Answers the `FLUSH` of home's `handle`, which home then executes before any later request.
+    pub(super) fn flush_behind(&mut self, exchange: &mut Exchange<'_, '_>, handle: u64) -> Option<Step> {
         let closed = exchange.answer(&[]);
         exchange.request.edit::<FlushRequest>()?.flags |= FLUSH_ASYNC;
         exchange.request.header.unique = self.table.new_id();
@@ -471,6 +474,9 @@ impl Client {
             }
             Err(home) => {
                 exchange.request.set_handle(home);
+                if self.caches.opens.is_lent(exchange.inode(), home) {
+                    exchange.request.edit::<ReleaseRequest>()?.release_flags |= release_flag::KEEP;
+                }
                 None
             }
         }

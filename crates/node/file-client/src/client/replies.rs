@@ -11,6 +11,7 @@ use afield_link::wire::WireError;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::file_systems::treatment_of;
 use super::opens::apply_reload;
 use super::{Awaited, Client, Event, HomeReply, Treatment};
 use crate::request::data_reply;
@@ -62,6 +63,8 @@ impl Client {
                 .for_each(|after| owners.hide_in(&mut after.attributes));
         }
         let (unique, error) = (reply.unique, reply.error);
+        let records = std::mem::take(&mut reply.after.file_systems);
+        self.free_space.replied(unique, records, self.now);
         self.settle_waiting_write(&mut reply);
         match self.write_behind.replied(unique, error, reply.body(), self.now) {
             None => {}
@@ -131,6 +134,10 @@ impl Client {
         }
 
         let (thread, error) = (request.thread, reply.error);
+        if matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait) && error == 0 {
+            self.locks.granted(request.inode, reply.unique);
+        }
+
         let mut treatment = Treatment::Plain;
         match std::mem::take(&mut request.purpose) {
             Purpose::Open(_) if error == -EXECUTE_AT_HOME.as_raw() => {
@@ -166,6 +173,10 @@ impl Client {
                 let whole = trimmed.map(|trimmed| std::mem::replace(&mut reply.bytes, trimmed));
                 self.digest(read.into_fetch(), whole.filter(|_| !passing));
             }
+            Purpose::Keeps(handle) => {
+                let unused = self.caches.opens.take_back(request.inode, handle, error == 0);
+                self.close(unused);
+            }
             Purpose::Lock { is_ioctl: true, .. } if error == 0 => {
                 reply.bytes = data_reply(reply.unique, &[IoctlReply::default().as_bytes()]);
             }
@@ -179,11 +190,7 @@ impl Client {
         if let (Opcode::FileSystem, Ok((figures, _))) =
             (request.opcode, FileSystemReply::mut_from_prefix(reply.body()))
         {
-            let (kind, flags) = (
-                std::mem::take(&mut figures.kind),
-                std::mem::take(&mut figures.mount_flags),
-            );
-            treatment = Treatment::FileSystem { thread, kind, flags };
+            treatment = treatment_of(thread, figures);
         }
 
         let is_renamed = request.opcode == Opcode::Lookup && self.has_lost_name(thread, reply.body());

@@ -2,7 +2,7 @@
 //!
 //! Requests that home does not notice usually take [`Client::handle_local`] instead.
 
-use afield_abi::fuse::{AllocateRequest, FileIoctl, Opcode, ReleaseRequest};
+use afield_abi::fuse::{AllocateRequest, FileIoctl, Opcode, ReleaseRequest, release_flag};
 use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::{HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::shortcuts::Shortcut;
@@ -134,6 +134,7 @@ const STAGES: &[Stage] = {
         shortcut(S::Queries, &[ReadLink], Client::read_link),
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
         shortcut(S::Queries, &[ListExtended], Client::list_no_xattrs),
+        shortcut(S::FreeSpace, &[FileSystem], Client::describe_file_system),
         shortcut(S::NewFiles, &[Read], Client::read_written),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
         always(&[GetAttributes, Statx], Client::note_wait),
@@ -143,11 +144,14 @@ const STAGES: &[Stage] = {
         always(&[], Client::track),
         always(&[Write], Client::write),
         shortcut(S::UnlockBehind, &[SetLock, SetLockWait], Client::unlock_behind),
+        shortcut(S::UnlockBehind, &[SetLock, SetLockWait], Client::downgrade_behind),
+        shortcut(S::UnlockBehind, &[Flush], Client::unlock_by_close),
         always(&[Read], Client::fill_mapped_pages),
         always(&[], Client::choose_purpose),
         always(&[], Client::use_prefetched),
         shortcut(S::ReadAhead, &[Read], Client::read_ahead),
         always(&[Read], Client::read_contents),
+        shortcut(S::FreeSpace, &[Open, SetLock, SetLockWait], Client::expect_free_space),
     ]
 };
 
@@ -238,10 +242,14 @@ impl Client {
                 self.readers.remove(&handle);
                 self.written_elsewhere.remove(&(inode, handle));
                 self.locks.closed(handle);
+                self.locks.write_locks.remove(&inode);
                 self.read_ahead.released(handle);
                 self.write_behind.released(handle);
             }
-            Opcode::Flush => drop(self.locks.unflushed.remove(&request.handle()?)),
+            Opcode::Flush => {
+                self.locks.write_locks.remove(&inode);
+                self.locks.unflushed.remove(&request.handle()?);
+            }
             // Home's reply to `OPENDIR` is recorded like that to `OPEN`.
             Opcode::ReleaseDirectory => drop(self.readers.remove(&request.handle()?)),
             Opcode::ReadLink => self.caches.kernel_cache.opened(inode, Contents::Target),
@@ -310,6 +318,10 @@ impl Client {
             }
             Opcode::Flush | Opcode::Sync => {
                 Purpose::Confirms(self.write_behind.sync_point(exchange.request.handle()?))
+            }
+            Opcode::Release => {
+                let release: ReleaseRequest = exchange.request.record().ok()?;
+                (release.release_flags & release_flag::KEEP != 0).then_some(Purpose::Keeps(release.handle))?
             }
             Opcode::Allocate => {
                 let AllocateRequest {

@@ -346,6 +346,9 @@ pub mod release_flag {
     /// next uses the handle. If home replies with an error, the file stays open. This flag is an afield
     /// extension.
     pub const SUSPEND: u32 = 1 << 31;
+    /// Asks home to release the locks of a read-only file but keep it open, for the node's cache. If home replies with an
+    /// error, the node closes the handle. This flag is an afield extension.
+    pub const KEEP: u32 = 1 << 30;
 }
 
 /// Bit of [`LockRequest::flags`]: a `flock` lock, not a POSIX record lock.
@@ -359,8 +362,8 @@ pub const LOCK_OFD: u32 = 1 << 31;
 /// Home's reply only confirms that the earlier writes to the file have been executed.
 pub const FLUSH_ASYNC: u32 = 1;
 
-/// [`LockRequest`] flag set by the node on an unlock that it has already reported to the guest as successful.
-/// Home does not reply.
+/// [`LockRequest`] flag set by the node on an unlock, or a contained job's downgrade of a record lock, that it has already
+/// reported to the guest as successful. Home does not reply.
 pub const LOCK_ASYNC: u32 = 1 << 30;
 
 /// [`AccessRequest`] mask bit with which the node reports a guest's `chdir`. If the access check succeeds,

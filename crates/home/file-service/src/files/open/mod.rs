@@ -622,6 +622,9 @@ impl OpenFiles {
         if record.release_flags & release_flag::SUSPEND != 0 {
             return self.suspend(record.handle, request.header.inode, Tenure::Indefinite);
         }
+        if record.release_flags & release_flag::KEEP != 0 {
+            return self.keep(record.handle, request.header.inode);
+        }
 
         let Ok(open) = self.handles.find(record.handle, request.header.inode)? else {
             drop(self.handles.remove(record.handle));
@@ -644,6 +647,26 @@ impl OpenFiles {
         drop(open);
         // Closing may write to a network file system; it happens here, outside of the table's lock.
         drop(self.handles.remove(record.handle));
+        Ok(())
+    }
+
+    /// Releases the locks of an open file as its close would, so that guests can share its handle again.
+    fn keep(&self, handle: u64, inode: u64) -> Result<()> {
+        let file = self.open_file(handle, inode)?;
+        // The open file and its locks are another process's now.
+        if file.transferred.load(Ordering::Acquire) {
+            return Err(Errno::BUSY);
+        }
+
+        let open = Open::File(Arc::clone(&file));
+        open.unlock(release_flag::FLOCK_UNLOCK)?;
+        let owners = std::mem::take(&mut *file.owners.lock());
+        drop(owners);
+        if !open.is_cached_reader() || file.description().is_some() {
+            return Err(Errno::BUSY);
+        }
+
+        file.locks.store(false, Ordering::Release);
         Ok(())
     }
 
