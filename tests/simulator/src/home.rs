@@ -37,16 +37,17 @@ pub enum Upward {
     Message(u64),
 }
 
-/// A node whose job may hold every directory.
-struct Owner;
+/// A node whose job may hold the directories at and below this path.
+#[derive(Default)]
+struct Owner(PathBuf);
 
 impl Occupancy for Owner {
     fn has_guests(&self) -> bool {
         true
     }
 
-    fn owns(&self, _: Pid, _: &dyn Fn() -> Option<PathBuf>) -> bool {
-        true
+    fn owns(&self, _: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool {
+        directory().is_some_and(|path| path.starts_with(&self.0))
     }
 }
 
@@ -119,7 +120,7 @@ impl SimulatedAgent {
             .set_notifier(move || flag.store(true, Ordering::Relaxed));
         Self {
             is_notified,
-            owner: Arc::new(Owner),
+            owner: Arc::default(),
             prefetcher: Prefetcher::new(&files, budget),
             files,
             upward: VecDeque::new(),
@@ -134,8 +135,9 @@ impl SimulatedAgent {
         }
     }
 
-    /// Lets the node's job hold the whole tree.
-    pub fn own_tree(&self) {
+    /// Lets the node's job hold the tree at `path`.
+    pub fn own_tree(&mut self, path: PathBuf) {
+        self.owner = Arc::new(Owner(path));
         self.files.tree.set_owner(Arc::downgrade(&self.owner) as _);
     }
 
@@ -241,7 +243,14 @@ impl SimulatedAgent {
             .and_then(|header| Opcode::from_wire(header.opcode))
             .expect("an opcode");
         if opcode.changes_names() || matches!(opcode, Opcode::Write | Opcode::SetAttributes | Opcode::Open) {
+            // A link shows an older file, even if home has had to copy that.
+            let missed = history.missed;
             history.record(opcode == Opcode::Write);
+            history.missed = if opcode == Opcode::Link {
+                missed
+            } else {
+                history.missed
+            };
         }
         let body = reply.get(size_of::<ReplyHeader>()..).unwrap_or_default();
         if let (Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink, Ok((entry, _))) =

@@ -14,7 +14,7 @@
 //! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
 //! compare in the same way, which they usually do.
 //!
-//! Further runs shrink every [`Limit`], or have all processes store into `columns` of one mapped file.
+//! Further runs shrink every [`Limit`], or have all processes store into `columns` of one mapped file, or are `installs`.
 //!
 //! Not covered are loads from mappings, record locks, waits for locks, retained files, mount points, and `/proc`.
 
@@ -22,6 +22,7 @@ mod columns;
 mod freshness;
 mod guest;
 mod home;
+mod installs;
 mod kernel;
 mod node;
 mod oracle;

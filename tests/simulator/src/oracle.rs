@@ -18,7 +18,7 @@
 //! * each guest sees what a native process could have seen, given the messages that its node has received;
 //! * each acknowledged change is at home, or the job has failed;
 //! * no job fails because of another process, unless it has a build step, or holds a tree that a process at
-//!   home or a build step changes;
+//!   home or a build step changes, or links a file that is removed while it is being written;
 //! * a counter under each kind of lock loses no update, and no task is claimed twice;
 //! * no store to a mapped file is lost;
 //! * a backup can open every file, and no new file is older than a stamp from before it existed;

@@ -9,6 +9,7 @@ use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::columns::{self, Store};
+use crate::installs;
 use crate::protocols::Protocol;
 
 pub const NODES: usize = 2;
@@ -81,6 +82,8 @@ pub struct Plan {
     pub has_step: [bool; NODES],
     /// Whether the user has named the tree, so that jobs hold its directories.
     pub is_owned: bool,
+    /// The part of it that the user has named.
+    pub named: &'static str,
     pub has_content_cache: [bool; NODES],
     pub disabled: Shortcuts,
     /// The seed of the order of events.
@@ -101,6 +104,7 @@ struct Author {
 
 impl Plan {
     /// Returns the runs of a seed. Three seeds in seven have a second one, with small limits, with mapped stores, or with both.
+    /// Two more have an installer's.
     pub fn all(seed: u64) -> impl Iterator<Item = Self> {
         let first = Self::new(seed);
         let mut second = Self {
@@ -114,7 +118,31 @@ impl Plan {
                 .collect();
             second.intrusion = None;
         }
-        std::iter::once(first).chain((seed % 7 < 3).then_some(second))
+        if matches!(seed % 7, 3 | 4) {
+            second.install(&mut Rng::with_seed(seed));
+        }
+        std::iter::once(first).chain((seed % 7 < 5).then_some(second))
+    }
+
+    fn install(&mut self, random: &mut Rng) {
+        let links = random.u8(..3) > 0;
+        let script = |index: usize| match (index / GUESTS, links) {
+            _ if index > 0 && index < NODES * GUESTS && random.u8(..3) > 0 => Vec::new(),
+            (0, true) => installs::link(random),
+            (_, true) => installs::change_store(random),
+            (NODES, false) => Vec::new(),
+            (_, false) => installs::replace(random, index > 0),
+        };
+        self.scripts = (0..=NODES * GUESTS).map(script).collect();
+
+        (self.intrusion, self.shared, self.disabled) = (None, None, Shortcuts::NONE);
+        (self.scopes, self.has_step) = ([Scope::Delegation; NODES], [false; NODES]);
+        (self.is_owned, self.named) = (true, if links { installs::TREE } else { "" });
+        self.has_small_limits = random.u8(..8) == 0;
+        if links && random.bool() {
+            self.scripts[GUESTS..].fill(Vec::new());
+            self.intrusion = Some(installs::intrusion(random));
+        }
     }
 
     fn new(seed: u64) -> Self {
@@ -170,13 +198,20 @@ impl Plan {
             scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
             has_step: std::array::from_fn(|_| random.u8(..6) == 0),
             is_owned: random.u8(..3) > 0,
+            named: "",
             has_content_cache: std::array::from_fn(|_| random.u8(..4) > 0),
             disabled: Shortcut::ALL
                 .iter()
                 .copied()
                 // Another draw would change the schedules of the seeds that have found faults.
                 .filter(|it| {
-                    !matches!(it, Shortcut::TerminalState | Shortcut::Edits) && random.u8(..10) < share_off
+                    !matches!(
+                        it,
+                        Shortcut::TerminalState
+                            | Shortcut::Edits
+                            | Shortcut::LinkSources
+                            | Shortcut::Removals
+                    ) && random.u8(..10) < share_off
                 })
                 .collect(),
             schedule: random.u64(..),
@@ -200,6 +235,7 @@ impl Plan {
         let has_step = |node: usize| self.scopes[node] == Scope::BuildStep || self.has_step[node];
         match self.scopes[node] {
             Scope::Nothing => true,
+            Scope::Delegation if self.named == installs::TREE => true,
             // Home recalls the tree for every rival that waits for it.
             Scope::Delegation if self.is_owned => {
                 !(0..NODES).any(has_step)

@@ -125,9 +125,10 @@ impl<'a> World<'a> {
                     Task::new(guest::run(Rc::clone(&node), thread, script)),
                 )
             };
-            let session = SimulatedAgent::new(tree.path(), &coherence, has_cache, plan.disabled);
+            let mut session = SimulatedAgent::new(tree.path(), &coherence, has_cache, plan.disabled);
             plan.shared.inspect(|client| session.files.assume_shared(*client));
-            plan.is_owned.then(|| session.own_tree());
+            let root = tree.path().canonicalize().expect("the tree");
+            plan.is_owned.then(|| session.own_tree(root.join(plan.named)));
             Machine {
                 is_exact: plan.is_exact(index),
                 threads: (0..GUESTS).map(thread).collect(),
@@ -390,7 +391,9 @@ impl<'a> World<'a> {
                 .for_each(|(thread, _)| thread.is_killed.set(true));
             node.disconnect();
             session.files.open_files.close_all();
-            if machine.is_exact && action != Action::Cut {
+            // Home cannot copy a removed link source that is being written.
+            let is_excused = action == Action::Cut || text.contains("Text file busy");
+            if machine.is_exact && !is_excused {
                 node.kernel
                     .violation
                     .replace(Some(format!("another process has made the job fail: {text}")));
@@ -498,7 +501,7 @@ impl<'a> World<'a> {
         // The root stays, and may be open.
         let session = &self.machines[index].session;
         let counts = session.files.counts();
-        match (counts.inodes, counts.handles) {
+        match (counts.inodes + counts.link_sources, counts.handles) {
             (inodes @ 2.., handles) | (inodes, handles @ 2..) if session.failure.is_none() => Err((
                 self.events,
                 format!("node {index}: home still has {inodes} inodes and {handles} handles"),

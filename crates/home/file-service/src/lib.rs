@@ -15,6 +15,9 @@
 //!
 //! Under `--own`, a new file's birth time can be two seconds too early, and `inotify` at home reports names
 //! like `#1234`. `files.shortcuts_off = ["spare-inodes"]` prevents both.
+//!
+//! Under `--own`, a hard link becomes a copy if another process removes the source's last name within a round trip. The job's
+//! `fchmod` of a descriptor that it has opened before then fails with `ESTALE`.
 
 #[cfg(test)]
 #[macro_use(test)]

@@ -287,6 +287,11 @@ impl WriteBehind {
         inodes.map(|(inode, _)| *inode).collect()
     }
 
+    /// Returns whether a guest has `inode` open for writing.
+    pub fn is_open(&self, inode: u64) -> bool {
+        self.inodes.contains_key(&inode)
+    }
+
     /// Returns whether a guest has `inode` open read-write. If so, the guest can modify the file through
     /// a shared mapping.
     pub fn is_mappable(&self, inode: u64) -> bool {

@@ -39,6 +39,8 @@ pub enum Delegation {
     View(u64),
     /// All unused [spare inodes](Spares).
     Spares,
+    /// All [link sources](LinkSource) up to the one with this number.
+    Sources(u64),
 }
 
 /// The encoding of a [`Delegation`].
@@ -56,6 +58,7 @@ impl Delegation {
             Self::Files => (0, 0),
             Self::View(number) => (1, number),
             Self::Spares => (2, 0),
+            Self::Sources(number) => (3, number),
         };
         DelegationRecord { kind, number }
     }
@@ -66,6 +69,7 @@ impl Delegation {
             (0, 0) => Some(Self::Files),
             (1, number) => Some(Self::View(number)),
             (2, 0) => Some(Self::Spares),
+            (3, number) => Some(Self::Sources(number)),
             _ => None,
         }
     }
@@ -87,6 +91,28 @@ pub struct Spares {
 /// Maximum number of spare inodes that a node holds.
 pub const SPARES_MAX: usize = 512;
 
+/// Allows a node to defer hard links to a file that its jobs do not hold, such as one in a package store.
+///
+/// Home has checked that the user may link the file. It keeps the file open until the node returns it, so that the link
+/// can be made even if another process replaces or removes the source meanwhile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LinkSource {
+    /// The file's inode ID.
+    pub inode: u64,
+    /// Grows with each source that home sends.
+    pub number: u64,
+    /// The [mount](crate::post_op::MOUNT) of the directories in which the file may be linked.
+    pub mount: u8,
+    /// Whether home has no room for more until the node returns its sources.
+    pub is_last: bool,
+}
+
+/// Maximum number of link sources that a node holds.
+pub const SOURCES_MAX: usize = 1 << 14;
+
+/// The number of links from which a further one is not deferred. Every supported file system allows 32 times as many.
+pub const LINKS_MAX: u32 = 1000;
+
 /// Maximum number of entries in a directory that a job holds. It is below every supported file system's limit on
 /// subdirectories.
 pub const NAMES_MAX: usize = 30_000;
@@ -98,12 +124,20 @@ pub const DEFERRED: u16 = 1;
 /// relies on a delegation.
 pub const HOLDS: u16 = 2;
 
-/// Bit in the `padding`: that job would also hold the request's directory, if the user has named it.
+/// Bit in the `padding`: that job would also hold the request's directory, or else the one that it makes, if the user has named it.
 pub const WANTS_DIRECTORY: u16 = 4;
+
+/// Bit in the `padding` of a deferred `LINK`: the file is a [`LinkSource`].
+pub const LINKS_SOURCE: u16 = 8;
 
 /// Returns whether the node has already reported the success of a request.
 pub fn is_deferred(header: &RequestHeader) -> bool {
     header.padding & DEFERRED != 0
+}
+
+/// Returns whether a request is a deferred link to a [`LinkSource`].
+pub fn links_source(header: &RequestHeader) -> bool {
+    is_deferred(header) && header.padding & LINKS_SOURCE != 0
 }
 
 /// Bit that marks an inode ID or FUSE file handle as assigned by the node. The node assigns both when it

@@ -9,7 +9,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | inode | inode id |
-//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`], [`MOUNT`], [`OPENS`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
@@ -62,6 +62,27 @@ pub const HAS_ACLS: u32 = 1 << 11;
 /// Inode flag, with [`DEFERRABLE`]: the directory has no extended attribute, such as a label, that a new file would get too.
 pub const NO_XATTRS: u32 = 1 << 12;
 
+/// Field of the flags, with [`DEFERRABLE`]: a number for the directory's mount, or 0. Nothing about the file system or the
+/// directory keeps a file from being linked or moved there from elsewhere on that mount.
+pub const MOUNT: u32 = 0xff << 16;
+
+/// Field of the flags, with [`DEFERRABLE`]: how many further files the node may open without waiting, in units of
+/// [`OPENS_UNIT`]. Home has descriptors to spare for them.
+pub const OPENS: u32 = 0xff << 24;
+
+/// The number of files for which each unit of [`OPENS`] stands.
+pub const OPENS_UNIT: usize = 16;
+
+/// Extracts [`MOUNT`] or [`OPENS`] from `flags`.
+pub fn field(flags: u32, mask: u32) -> u8 {
+    ((flags & mask) >> mask.trailing_zeros()) as u8
+}
+
+/// Returns the flags in which the field `mask` has this value.
+pub fn with_field(mask: u32, value: u8) -> u32 {
+    u32::from(value) << mask.trailing_zeros()
+}
+
 const ALL_FLAGS: u32 = ENTRIES_WATCHED
     | NO_CAPABILITIES
     | EMPTY
@@ -71,7 +92,9 @@ const ALL_FLAGS: u32 = ENTRIES_WATCHED
     | SPARE
     | HELD
     | HAS_ACLS
-    | NO_XATTRS;
+    | NO_XATTRS
+    | MOUNT
+    | OPENS;
 
 /// Everything that follows a FUSE reply.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -10,9 +10,9 @@
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
-//! | 0 | tag | the request type, or 5: chunk range, 6: listing |
-//! | 1..9 | node | inode id |
-//! | 9..13 | number | open: 1 for execution, 2 for a directory; access: the mask; chunk range: its start; listing: 1 if it has attributes |
+//! | 0 | tag | the request type, or 5: chunk range, 6: listing, 9: link source, 10: held directory |
+//! | 1..9 | node | inode id; held directory: the request |
+//! | 9..13 | number | open: 1 for execution, 2 for a directory; access: the mask; chunk range: its start; listing: 1 if it has attributes; link source: the mount, and 256 for the last |
 //! | 13..17 | errno | 0 if there is a body; chunk range: its exclusive end |
 //! | 17..19 | name | length of the name that follows |
 //! | 19..23 | body | length of the reply body that follows |
@@ -22,6 +22,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::contents::{CHUNK_BYTES, FILE_BYTES_MAX};
+use crate::deferred::LinkSource;
 use crate::wire::WireError;
 
 /// Maximum name length of a directory entry or extended attribute.
@@ -116,6 +117,15 @@ pub enum Item<'a> {
         /// Exclusive end of the range of file chunks that are likely to be read.
         end: u32,
     },
+    /// A file to which the node may defer hard links.
+    Source(LinkSource),
+    /// A further directory that the job of a pending request holds.
+    Held {
+        /// The ID of that request, which home has executed and will answer next.
+        request: u64,
+        /// The directory's record and names, as they [follow a reply](crate::post_op).
+        directory: &'a [u8],
+    },
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -138,11 +148,20 @@ const TAG_CHUNKS: u8 = 5;
 const TAG_LISTING: u8 = 6;
 const TAG_STATUS: u8 = 7;
 const TAG_ATTRIBUTES: u8 = 8;
+const TAG_SOURCE: u8 = 9;
+const TAG_HELD: u8 = 10;
 
 /// Appends a prefetched reply, directory listing or read hint to a prefetch frame's payload. Names must not
 /// exceed Linux's length limit.
 pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
+    let serial;
     let (tag, node, number, errno, name, body) = match *item {
+        Item::Source(source) => {
+            serial = source.number.to_le_bytes();
+            let number = u32::from(source.mount) | u32::from(source.is_last) << 8;
+            (TAG_SOURCE, source.inode, number, 0, &[][..], &serial[..])
+        }
+        Item::Held { request, directory } => (TAG_HELD, request, 0, 0, &[][..], directory),
         Item::Chunks {
             inode: node,
             first,
@@ -209,7 +228,10 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
         rest = after;
         let (node, number, errno) = (head.inode.get(), head.number.get(), head.errno.get());
         let is_named = matches!(head.tag, TAG_NAME | TAG_EXTENDED);
-        let has_number = matches!(head.tag, TAG_OPEN | TAG_ACCESS | TAG_CHUNKS | TAG_LISTING);
+        let has_number = matches!(
+            head.tag,
+            TAG_OPEN | TAG_ACCESS | TAG_CHUNKS | TAG_LISTING | TAG_SOURCE
+        );
         if !has_number && number != 0 {
             return Err(malformed());
         }
@@ -240,6 +262,22 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
                     inode: node,
                     first: number,
                     end: errno,
+                });
+                continue;
+            }
+            TAG_SOURCE if number < 1 << 9 && errno == 0 => {
+                items.push(Item::Source(LinkSource {
+                    inode: node,
+                    number: u64::from_le_bytes(body.try_into().map_err(|_| malformed())?),
+                    mount: number as u8,
+                    is_last: number >> 8 != 0,
+                }));
+                continue;
+            }
+            TAG_HELD if errno == 0 => {
+                items.push(Item::Held {
+                    request: node,
+                    directory: body,
                 });
                 continue;
             }
@@ -318,6 +356,16 @@ mod tests {
                 inode: 1,
                 full: true,
                 entries: b"entries",
+            },
+            Item::Source(LinkSource {
+                inode: 3,
+                number: 1 << 40,
+                mount: 255,
+                is_last: true,
+            }),
+            Item::Held {
+                request: 6,
+                directory: b"record",
             },
         ];
         let mut payload = Vec::new();

@@ -124,6 +124,10 @@ shortcuts! {
     Walks "prefetch-walks",
     /// Home sends the small files of a package.
     Packages "prefetch-packages",
+    /// Home names the files that a job may link into its own trees without waiting. It counts those links.
+    LinkSources "prefetch-link-sources",
+    /// Home lists the next directories of an own tree that a job is removing, and lets the job hold them.
+    Removals "prefetch-removals",
     /// Reads ahead in a file that may not be cached.
     ReadAhead "read-ahead",
     /// Reads from the content cache.

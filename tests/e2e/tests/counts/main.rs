@@ -10,6 +10,7 @@ extern crate afield_runner;
 
 mod between_guests;
 mod idle_agent;
+mod installers;
 mod known;
 mod prefetch;
 mod round_trips;

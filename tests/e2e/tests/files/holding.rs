@@ -120,6 +120,47 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
 }
 
 #[test]
+fn a_link_succeeds_although_its_source_is_replaced_meanwhile() {
+    let mut arena = arena();
+    arena.install_program("deferred_link");
+    arena.prepare("mkdir store; for name in first removed renamed; do echo $name > store/$name; done; touch -d @7 store/*");
+
+    let interference = "echo new > store/new; mv store/new store/removed; mv store/renamed store/other";
+    race(
+        &arena,
+        &job(&arena, "--own d", "exec ../bin/deferred_link"),
+        interference,
+    )
+    .expect_exit(0);
+    arena.prepare(
+        "set -ex; test d/renamed -ef store/other; test d/removed -ef d/again; grep -qx removed d/removed; \
+         test \"$(stat -c '%a %h %Y' d/removed)\" = '500 2 7'; grep -qx new store/removed; test ! -x store/removed",
+    );
+    arena.expect_clean();
+}
+
+/// Installers copy a file if they cannot link it.
+#[test]
+fn links_from_outside_have_native_errors() {
+    let mut arena = arena();
+    arena.write("links.py", script!("holding/links.py"));
+    arena.prepare("mkdir full; : > full/0; perl -e 'for (1..65000) { link q(full/0), qq(full/$_) or last }'");
+
+    let links =
+        |tree| format!("(f=$(mktemp -p /dev/shm); trap 'rm -f $f*' EXIT; python3 -S links.py {tree} $f)");
+    arena.prepare(&format!("{} > native", links("here")));
+    arena
+        .run(&job(
+            &arena,
+            "--own there",
+            &format!("{} > remote", links("there")),
+        ))
+        .expect_exit(0);
+    arena.prepare("diff native remote >&2 && grep -qx 'mount EXDEV' native");
+    arena.expect_clean();
+}
+
+#[test]
 fn by_default_a_job_gets_its_errors_itself() {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));

@@ -14,13 +14,15 @@ use afield_abi::fuse::{
     EntryReply, LinkRequest, Opcode, OpenReply, ReplyHeader, RequestHeader, open_reply_flag,
 };
 use afield_link::deferred::{assigned_id, is_deferred};
-use afield_link::post_op::{DEFERRABLE, HAS_ACLS, NO_XATTRS};
+use afield_link::post_op::{DEFERRABLE, HAS_ACLS, MOUNT, NO_XATTRS, OPENS, OPENS_UNIT, with_field};
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
 use super::decode::RequestCursor;
+use super::descriptor_budget::OpenAllowance;
 use super::inodes::InodeIdentity;
+use super::link_sources::LinkSources;
 use super::overlaps::Overlaps;
 use super::{CachePolicy, Result, Tree, write_behind};
 
@@ -29,6 +31,9 @@ use super::{CachePolicy, Result, Tree, write_behind};
 /// creations outstanding.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
+/// Minimum [`OpenAllowance`] with which a node defers requests although the agent is near its limit on descriptors.
+const OPENS_MIN: usize = 64;
+
 /// Allows a node to defer requests, and checks their results.
 #[derive(Debug)]
 pub struct Deferral {
@@ -36,6 +41,8 @@ pub struct Deferral {
     cache: Arc<CachePolicy>,
     pub(super) is_enabled: bool,
     pub(super) overlaps: Overlaps,
+    pub(super) sources: LinkSources,
+    opens: OpenAllowance,
 }
 
 impl Deferral {
@@ -45,6 +52,8 @@ impl Deferral {
             cache: Arc::clone(cache),
             is_enabled,
             overlaps: Overlaps::new(tree, cache),
+            sources: LinkSources::new(tree, cache),
+            opens: OpenAllowance::default(),
         }
     }
 
@@ -58,7 +67,6 @@ impl Deferral {
     /// exceed what they could consume. Always false if prefetching is disabled.
     fn has_ample_space(&self, directory: u64) -> bool {
         self.is_enabled
-            && !self.tree.inodes.budget.was_near_limit()
             && self
                 .tree
                 .descriptor(directory)
@@ -76,6 +84,10 @@ impl Deferral {
         if !self.has_ample_space(inode) {
             return Ok(0);
         }
+        let opens = self.opens.files();
+        if opens < OPENS_MIN && self.tree.inodes.budget.was_near_limit() {
+            return Ok(0);
+        }
 
         let (layers, descriptor) = (self.tree.layers(), self.tree.descriptor(inode)?);
         let directory = &descriptor.file;
@@ -88,11 +100,19 @@ impl Deferral {
             && self.cache.coherence().is_some_and(|session| !session.has_mixed_credentials())
             // Only home can decide whether the data of a private temporary file stays on the node.
             && !directory.is_private()
-            && layers.is_tree_writable(directory)?
-            && !write_behind::has_hidden_limit(layers.open_directory(directory, OFlags::empty())?.as_fd(), Some(owner));
+            && layers.is_tree_writable(directory)?;
+        if !is_allowed {
+            return Ok(0);
+        }
+        let opened = layers.open_directory(directory, OFlags::empty())?;
+        if write_behind::has_hidden_limit(opened.as_fd(), Some(owner)) {
+            return Ok(0);
+        }
 
-        let flag = |is_set: bool, flag: u32| if is_allowed && is_set { flag } else { 0 };
-        Ok(flag(true, DEFERRABLE)
+        let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
+        Ok(DEFERRABLE
+            | with_field(MOUNT, self.sources.mount_of(opened.as_fd(), &stat).unwrap_or(0))
+            | with_field(OPENS, u8::try_from(opens / OPENS_UNIT).unwrap_or(u8::MAX))
             | flag(default_acl == Err(Errno::NODATA), HAS_ACLS)
             | flag(layers.list_xattrs(directory, &mut []) == Ok(0), NO_XATTRS))
     }
@@ -141,12 +161,16 @@ impl Deferral {
     }
 
     /// Corrects what the node has assumed about a request that has succeeded.
-    fn check_success(&self, opcode: Opcode, request: RequestCursor<'_>, body: &[u8]) {
+    fn check_success(&self, opcode: Opcode, mut request: RequestCursor<'_>, body: &[u8]) {
         match (opcode, EntryReply::read_from_prefix(body)) {
             (Opcode::Link, Ok((entry, _))) => {
                 // The node counts this lookup as one of its own.
                 self.cache.forget_inode(entry.inode, 1);
-                if entry.entry_valid == 0 {
+                // The name leads to another file if home has copied a removed source.
+                let source = request.record().ok().map(|link: LinkRequest| link.old_inode);
+                let replaced = source.filter(|source| *source != entry.inode);
+                replaced.inspect(|source| self.cache.invalidate(*source));
+                if entry.entry_valid == 0 || replaced.is_some() {
                     self.cache.invalidate(request.header.inode);
                 }
             }

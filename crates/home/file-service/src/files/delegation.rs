@@ -44,11 +44,32 @@ impl Delegations {
         self.tree.inodes.get(inode).ok()?.mark()
     }
 
+    /// Returns whether the node has been given `inode` for guest `pid`, and has not returned it. A job's files stay with its node
+    /// when it ends, but are of no use to the next.
+    pub(super) fn is_held_for(&self, pid: Pid, inode: u64) -> bool {
+        let inode = self
+            .tree
+            .inodes
+            .get(inode)
+            .ok()
+            .filter(|inode| *inode.held_for.lock() == pid);
+        let grant = inode
+            .and_then(|inode| inode.mark()?.file_grant())
+            .zip(self.cache.coherence());
+        grant.is_some_and(|(grant, session)| grant.is_of(&session.holder) && grant.is_held())
+    }
+
+    fn hold(&self, pid: Pid, inode: u64) -> Option<()> {
+        let inode = self.tree.inodes.get(inode).ok()?;
+        let is_given = self.cache.coherence()?.holder.hold(&*inode.mark()?);
+        is_given.then(|| *inode.held_for.lock() = pid)
+    }
+
     /// Gives the node `inode`, which it has created in `directory`, if it holds that.
-    pub(super) fn hold_new(&self, directory: u64, inode: u64) -> Option<()> {
+    pub(super) fn hold_new(&self, pid: Pid, directory: u64, inode: u64) -> Option<()> {
         let holder = &self.cache.coherence()?.holder;
         let is_holder = self.mark(directory)?.file_grant()?.is_of(holder);
-        (is_holder && holder.hold(&*self.mark(inode)?)).then_some(())
+        is_holder.then(|| self.hold(pid, inode))?
     }
 
     /// Gives the node a directory in a tree that the user has named for the job of guest `pid`. Returns its names, each followed by a NUL.
@@ -71,9 +92,9 @@ impl Delegations {
 
         // Another node's change either sees this grant, or has begun before the second test. The first one keeps a change
         // that is waiting for a recall from needing another.
-        let (session, mark) = (self.cache.coherence()?, self.mark(inode)?);
+        let session = self.cache.coherence()?;
         session.track_unseen();
-        if session.are_others_changing() || !session.holder.hold(&mark) || session.are_others_changing() {
+        if session.are_others_changing() || self.hold(pid, inode).is_none() || session.are_others_changing() {
             return None;
         }
 
@@ -153,15 +174,18 @@ pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> Option<bool> {
     is_known.get().then_some(is_owned)
 }
 
+/// Returns the ID of the file `name` in `directory`, or `None` if the node does not know that file.
+pub(super) fn inode_named(tree: &Tree, directory: u64, name: &CStr) -> Result<Option<u64>> {
+    let stat = tree
+        .layers()
+        .stat_entry(&tree.descriptor(directory)?.entry(name))?;
+    Ok(tree.inodes.find(&InodeIdentity::of(&stat)).map(|inode| inode.id))
+}
+
 /// Returns the inodes whose names or permissions a request may change, or that it opens.
 pub(super) fn changed_by(tree: &Tree, opcode: Opcode, mut request: RequestCursor<'_>) -> Result<Vec<u64>> {
     let inode = request.header.inode;
-    let entry = |directory: u64, name: &CStr| {
-        let stat = tree
-            .layers()
-            .stat_entry(&tree.descriptor(directory).ok()?.entry(name));
-        Some(tree.inodes.find(&InodeIdentity::of(&stat.ok()?))?.id)
-    };
+    let entry = |directory: u64, name: &CStr| inode_named(tree, directory, name).ok().flatten();
 
     let mut inodes = vec![inode];
     match opcode {

@@ -12,7 +12,9 @@
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
+use afield_sync::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 /// Number of `O_PATH` descriptors that home may cache for each node even when descriptors are scarce. It is
@@ -71,6 +73,46 @@ fn count_open() -> std::io::Result<u64> {
     match std::fs::metadata(TABLE)?.len() {
         0 => Ok(std::fs::read_dir(TABLE)?.count().saturating_sub(1) as u64),
         count => Ok(count),
+    }
+}
+
+/// Estimates how many files a node may open without waiting for home, which then cannot refuse them.
+#[derive(Debug, Default)]
+pub struct OpenAllowance(Mutex<Option<Sample>>);
+
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    files: usize,
+    /// How often it may be used again. Counting can take long, and each use stands for at most one new file.
+    uses_left: usize,
+    taken: Instant,
+}
+
+impl OpenAllowance {
+    const AGE_MAX: Duration = Duration::from_secs(1);
+
+    /// Returns the number of files for which all nodes together would use half of the descriptors that the agent can spare.
+    pub fn files(&self) -> usize {
+        let mut sample = self.0.lock();
+        if let Some(sample) = sample
+            .as_mut()
+            .filter(|it| it.uses_left > 0 && it.taken.elapsed() < Self::AGE_MAX)
+        {
+            sample.uses_left -= 1;
+            return sample.files;
+        }
+
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let used = count_open().inspect_err(|error| tracing::debug!("cannot count the descriptors: {error}"));
+        let spare = (limit - limit / 8).saturating_sub(used.unwrap_or(limit));
+        // An open file takes two descriptors.
+        let files = spare as usize / 4 / CACHES.load(Ordering::Relaxed).max(1);
+        *sample = Some(Sample {
+            files,
+            uses_left: (files / 4).max(8),
+            taken: Instant::now(),
+        });
+        files
     }
 }
 

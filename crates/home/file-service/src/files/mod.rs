@@ -22,6 +22,7 @@
 //! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
 //! | `deferred`, `overlaps` | changes acknowledged before they are executed; other processes' changes at the same time |
 //! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
+//! | `link_sources` | the other files to which a node may defer hard links |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | [`lock_memory`] | leases that keep mutexes and semaphores in one page cache |
 //! | `cache_policy` | what nodes may cache |
@@ -54,6 +55,7 @@ mod hash;
 pub mod init;
 pub(crate) mod inodes;
 mod labels;
+mod link_sources;
 pub mod lock_memory;
 pub mod locks;
 mod lost_names;
@@ -86,12 +88,13 @@ use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{
     ACCESS_JOB_START, AccessRequest, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest,
     OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
-use afield_link::deferred::{Delegation, is_deferred};
+use afield_link::deferred::{Delegation, is_deferred, links_source};
 use afield_linux::{Limit, Pid};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -230,6 +233,7 @@ pub struct Counts {
     pub handles: usize,
     /// The cached descriptors of inodes.
     pub descriptors: usize,
+    pub link_sources: usize,
 }
 
 /// Decodes one session's FUSE requests and dispatches them. Each part uses only those listed before it.
@@ -331,15 +335,7 @@ impl FileService {
                 answer.finish(Ok(()));
                 if let Some(opcode) = opcode {
                     self.open_files.assign_handle(&whole.header, &mut reply[start..]);
-                    let post_op = PostOp {
-                        tree: &self.tree,
-                        cache: &self.cache,
-                        open_files: &self.open_files,
-                        deferral: &self.deferral,
-                        delegations: &self.delegations,
-                        spares: &self.names.spares,
-                    };
-                    post_op.append(opcode, whole, reply, start);
+                    self.post_op().append(opcode, whole, reply, start);
                 }
                 outcome
             }
@@ -352,6 +348,30 @@ impl FileService {
                 Outcome::Reply
             }
         }
+    }
+
+    fn post_op(&self) -> PostOp<'_> {
+        PostOp {
+            tree: &self.tree,
+            cache: &self.cache,
+            open_files: &self.open_files,
+            deferral: &self.deferral,
+            delegations: &self.delegations,
+            spares: &self.names.spares,
+        }
+    }
+
+    /// Returns whether a request would change a removed link source, when the guest may mean its copy.
+    fn changes_superseded(&self, opcode: Opcode, request: &RequestCursor<'_>) -> bool {
+        let inode = match opcode {
+            Opcode::Link if !links_source(&request.header) => request.clone().record().ok(),
+            Opcode::Open | Opcode::SetAttributes | Opcode::SetExtended | Opcode::RemoveExtended => {
+                changes::changes(opcode, request).then_some(request.header.inode)
+            }
+            _ => None,
+        };
+        let inode = inode.and_then(|inode| self.tree.inodes.get(inode).ok());
+        inode.is_some_and(|inode| inode.is_superseded.load(Ordering::Acquire))
     }
 
     /// Returns whether a request can decide a race with another client of a shared file system.
@@ -389,6 +409,7 @@ impl FileService {
             inodes: self.tree.inodes.count(),
             handles: self.open_files.count(),
             descriptors: self.tree.inodes.open_count(),
+            link_sources: self.deferral.sources.count(),
         }
     }
 
@@ -456,6 +477,7 @@ impl FileService {
             Delegation::Files => session.holder.take_back(),
             Delegation::View(number) => session.set_seen(number),
             Delegation::Spares => self.names.spares.clear(),
+            Delegation::Sources(latest) => self.deferral.sources.take_back(latest),
         }
         Ok(())
     }
@@ -470,6 +492,10 @@ impl FileService {
         if self.deferral.overlaps.find(opcode, request).is_some() {
             return Err(Errno::BUSY);
         }
+        if self.changes_superseded(opcode, request) {
+            // This makes the node's kernel look the path up again.
+            return Err(Errno::STALE);
+        }
 
         let _changing = match self.cache.coherence() {
             Some(session) if may_change(opcode) => Some(session.changing()),
@@ -481,7 +507,7 @@ impl FileService {
         let _counted = self
             .deferral
             .is_enabled
-            .then(|| self.changes.begin(opcode, request));
+            .then(|| self.changes.begin(&self.tree, opcode, request));
 
         if self.labels.answer(&self.tree, opcode, request.clone(), reply)? {
             return Ok(Outcome::Reply);
@@ -529,7 +555,7 @@ impl FileService {
             Opcode::RemoveDirectory => self.names.remove(request, AtFlags::REMOVEDIR, reply)?,
             Opcode::Rename => self.names.rename(request)?,
             Opcode::Rename2 => self.names.rename2(request)?,
-            Opcode::Link => self.names.link(request, reply)?,
+            Opcode::Link => self.names.link(&self.deferral.sources, request, reply)?,
             Opcode::Open => self.open_files.open(request, reply)?,
             Opcode::Create => self.names.create(&self.labels, request, reply)?,
             Opcode::TemporaryFile => self.open_files.temporary_file(request, reply)?,

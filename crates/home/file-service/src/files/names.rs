@@ -10,7 +10,7 @@ use afield_abi::fuse::{
     BatchForgetRequest, CREATE_SPARES, CreateRequest, EntryReply, ForgetOne, ForgetRequest, LinkRequest,
     MakeDirectoryRequest, MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest, device_parts,
 };
-use afield_link::deferred::Spares;
+use afield_link::deferred::{Spares, links_source};
 use afield_linux::Pid;
 use afield_linux::cgroup::LimitFile;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
@@ -21,6 +21,7 @@ use super::credentials::with_umask;
 use super::decode::{Reply, RequestCursor};
 use super::inodes::{Inode, InodeIdentity, PathDescriptor, open_path, stat_descriptor};
 use super::labels::Labels;
+use super::link_sources::LinkSources;
 use super::open::OPEN_FLAGS;
 use super::spares::SpareInodes;
 use super::{
@@ -575,16 +576,22 @@ impl Names {
         Ok(())
     }
 
-    pub(super) fn link(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn link(
+        &self,
+        sources: &LinkSources,
+        request: &mut RequestCursor<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<()> {
         let record: LinkRequest = request.record()?;
         let name = request.name()?;
         let parent = request.header.inode;
         let old_inode = self.tree.inodes.get(record.old_inode)?;
-        let old = self.tree.descriptor_of(&old_inode)?;
         let directory = self.tree.descriptor(parent)?;
-        self.tree
-            .layers_for(request.header.pid)
-            .link(&old.file, &directory.entry(name))?;
+        let (layers, entry) = (self.tree.layers_for(request.header.pid), directory.entry(name));
+        match links_source(&request.header) {
+            true => sources.link(layers, &old_inode, &entry)?,
+            false => layers.link(&self.tree.descriptor_of(&old_inode)?.file, &entry)?,
+        }
         self.cache.notify_peers(old_inode.id, None);
         lost_names::check(&self.tree, &self.cache, &old_inode);
         self.reply_created(parent, &directory, name, old_inode.identity.kind, reply)

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use afield_abi::fuse::Opcode;
-use afield_link::deferred::{HOLDS, is_deferred};
+use afield_link::deferred::{HOLDS, is_deferred, links_source};
 use afield_linux::Pid;
 use afield_sync::Mutex;
 
@@ -44,7 +44,11 @@ impl Overlaps {
         let unseen = session.unseen();
         let latest = unseen.iter().map(|(_, number)| *number).max()?;
 
-        let targets = changed_by(&self.tree, opcode, request.clone()).unwrap_or_default();
+        // The promise does not cover a link source, and a link does not depend on its data.
+        let targets = match links_source(&header) {
+            true => vec![header.inode],
+            false => changed_by(&self.tree, opcode, request.clone()).unwrap_or_default(),
+        };
         let (pid, checked) = *self.checked.lock();
         let overlap = unseen.into_iter().find(|&(change, number)| match change {
             ForeignChange::Unknown => true,

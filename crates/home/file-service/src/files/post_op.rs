@@ -9,8 +9,7 @@ use afield_abi::fuse::{
 };
 use afield_link::deferred::{HOLDS, Spares, WANTS_DIRECTORY, is_deferred};
 use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE,
-    WRITABLE,
+    EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE, WRITABLE,
 };
 use afield_linux::Pid;
 use rustix::fs::{OFlags, Statx, StatxFlags};
@@ -146,23 +145,39 @@ impl PostOp<'_> {
             _ => {}
         }
 
-        let names = (flags & WANTS_DIRECTORY != 0)
-            .then(|| self.hold_directory(request.header.pid, inode, &mut after));
-        created.and_then(|new| self.delegations.hold_new(inode, new));
+        // A new directory may be the top of a named tree.
+        let candidates = [Some(inode), created.filter(|_| opcode == Opcode::MakeDirectory)];
+        let mut wanted = candidates
+            .into_iter()
+            .flatten()
+            .filter(|_| flags & WANTS_DIRECTORY != 0);
+        let names =
+            wanted.find_map(|directory| self.hold_directory(request.header.pid, directory, &mut after));
+        created.and_then(|new| self.delegations.hold_new(request.header.pid, inode, new));
         reply.extend_from_slice(after.as_bytes());
-        reply.extend(names.into_iter().flatten().flatten());
+        reply.extend(names.into_iter().flatten());
     }
 
     /// Gives the node a directory if the user has named it. Moves its record to the end of `after`, and returns its names.
     fn hold_directory(&self, pid: Pid, inode: u64, after: &mut [PostOpAttributes]) -> Option<Vec<u8>> {
         let index = after.iter().position(|record| record.inode == inode)?;
-        let may_defer =
-            || after[index].flags & ENTRIES_WATCHED != 0 && self.deferral.flags_of(inode).unwrap_or(0) != 0;
+        let mut flags = 0;
+        let may_defer = || {
+            flags = self.deferral.flags_of(inode).unwrap_or(0);
+            after[index].flags & ENTRIES_WATCHED != 0 && flags != 0
+        };
         let names = self.delegations.hold_owned(pid, inode, may_defer)?;
 
-        after[index].flags |= HELD | DEFERRABLE;
+        after[index].flags |= HELD | flags;
         after[index..].rotate_left(1);
         Some(names)
+    }
+
+    /// Gives the node a directory that no request has changed, if the user has named it. Returns its record and names.
+    pub(super) fn hold_ahead(&self, pid: Pid, inode: u64) -> Option<Vec<u8>> {
+        let mut after = [self.after_directory(inode)?];
+        let names = self.hold_directory(pid, inode, &mut after)?;
+        Some([after.as_bytes(), &names].concat())
     }
 
     /// Makes the spare inodes that a `CREATE` asks for. `request` must have been parsed up to the name.

@@ -11,7 +11,9 @@ use afield_fuse_device::kernel_cache::KernelCache;
 use afield_fuse_device::tables::{HashMap, HashSet};
 use afield_link::deferred::NAMES_MAX;
 use afield_link::invalidation::Change;
-use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, NO_XATTRS, PostOpAttributes};
+use afield_link::post_op::{
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, MOUNT, NO_XATTRS, PostOpAttributes, field,
+};
 use afield_link::prefetch::ANY_XATTR;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Limit, Pid};
@@ -64,6 +66,8 @@ pub struct Record {
     pub attributes: Attributes,
     /// With a `holder`, the names that this directory may have.
     names: HashSet<Box<[u8]>>,
+    /// Whether one of those may be absent, since a guest has waited for a change to it.
+    has_doubtful_name: bool,
     /// Home's latest flags for this directory, or for the one in which the inode was created.
     flags: u32,
 }
@@ -77,6 +81,16 @@ impl Record {
     /// Returns whether this is no directory, or a directory that is known to be empty.
     pub fn is_empty(&self) -> bool {
         self.holder.is_some() && self.names.is_empty()
+    }
+
+    /// Returns whether this is a directory that is known to have an entry.
+    pub fn has_entries(&self) -> bool {
+        !self.names.is_empty() && !self.has_doubtful_name
+    }
+
+    /// Returns home's [number](MOUNT) for the mount, if it has one.
+    pub fn mount(&self) -> Option<u8> {
+        Some(field(self.flags, MOUNT)).filter(|mount| *mount != 0)
     }
 
     pub fn is_held(&self) -> bool {
@@ -180,6 +194,7 @@ impl Holdings {
                 ..attributes
             },
             names: HashSet::default(),
+            has_doubtful_name: false,
             flags: 0,
         };
         self.has_delegations |= record.is_delegated();
@@ -196,8 +211,10 @@ impl Holdings {
 
     /// Returns whether two inodes are known to be on one mount.
     pub fn is_one_mount(&self, inodes: [u64; 2]) -> bool {
-        self.origins(inodes)
-            .is_some_and(|pair| pair[0] == pair[1] || self.joined.contains(&pair))
+        let [one, other] =
+            inodes.map(|inode| self.inodes.get(&inode).filter(|it| it.is_delegated())?.mount());
+        one.is_some() && one == other
+            || (self.origins(inodes)).is_some_and(|pair| pair[0] == pair[1] || self.joined.contains(&pair))
     }
 
     /// Records that home has linked or moved a file from one of these inodes to the other.
@@ -272,19 +289,29 @@ impl Holdings {
             && !touched.targets().all(is_file)
     }
 
-    /// Drops what a request may change whose outcome the guest waits for. Call when it is sent.
-    pub fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
+    /// Drops what a request may change whose outcome the guest waits for. Call when it is sent, at the logical time `now`.
+    pub fn sent(&mut self, request: &Request<'_>, touched: &Modifications, now: u64) {
         use Opcode::*;
         if touched.is_all() || self.may_leave_tree(touched) {
-            self.clear();
+            self.recall(now);
         }
         for (directory, name) in touched.names() {
             self.set_name(*directory, name, true);
+            self.inodes
+                .entry(*directory)
+                .and_modify(|it| it.has_doubtful_name = true);
         }
 
         let rights = set_flag::MODE | set_flag::UID | set_flag::GID;
-        // Programs try `rmdir` before they empty a directory, so that counts only if it succeeds.
+        // Programs try `rmdir` before they empty a directory, so that counts only if it succeeds. They also try to
+        // rename another over it.
+        let is_held = |inode| {
+            self.inodes
+                .get(&inode)
+                .is_some_and(|it| it.is_delegated() && it.kind() == libc::S_IFDIR)
+        };
         let is_harmless = match request.opcode {
+            Rename => touched.inodes().all(is_held),
             SetAttributes => request
                 .record()
                 .is_ok_and(|set: SetAttributesRequest| set.valid & rights == 0),
@@ -308,14 +335,9 @@ impl Holdings {
         (sent_at, now): (u64, Instant),
     ) {
         let creator = creator.filter(|_| sent_at >= self.recalled_at);
-        let given = fresh
-            .iter()
-            .find(|after| after.inode == directory && after.flags & HELD != 0);
+        let given = fresh.iter().find(|after| after.flags & HELD != 0);
         if let Some((given, Creator { job, .. })) = given.zip(creator) {
-            let origin = self.inodes.get(&directory).map_or(directory, |it| it.origin);
-            self.insert(directory, (Some(Holder::Job(job)), origin), given.attributes);
-            self.leases.insert(origin, now + LEASE_DURATION);
-            names.iter().for_each(|name| self.set_name(directory, name, true));
+            self.hold(given, &names, job, now);
         }
 
         use Opcode::{Create, Link, MakeDirectory, SymbolicLink};
@@ -336,11 +358,34 @@ impl Holdings {
             }
             Link => self.join([directory, new.inode]),
             SymbolicLink => self.insert_new((directory, new.inode), holder, new.attributes),
+            MakeDirectory if new.flags & HELD != 0 => {}
             MakeDirectory if is_usable(new) => {
                 self.insert_new((directory, new.inode), holder, new.attributes);
                 self.update_lease(new, now);
             }
             _ => {}
+        }
+    }
+
+    fn hold(&mut self, given: &PostOpAttributes, names: &[Box<[u8]>], job: Pid, now: Instant) {
+        let directory = given.inode;
+        let origin = self.inodes.get(&directory).map_or(directory, |it| it.origin);
+        self.insert(directory, (Some(Holder::Job(job)), origin), given.attributes);
+        self.set_flags(directory, given.flags);
+        self.leases.insert(origin, now + LEASE_DURATION);
+        names.iter().for_each(|name| self.set_name(directory, name, true));
+    }
+
+    /// Adds a further directory that home gives `job` because of a request that was sent at the logical time `sent_at`.
+    pub fn hold_ahead(
+        &mut self,
+        given: &PostOpAttributes,
+        names: &[Box<[u8]>],
+        job: Pid,
+        (sent_at, now): (u64, Instant),
+    ) {
+        if sent_at >= self.recalled_at && !self.holds(given.inode, job) {
+            self.hold(given, names, job, now);
         }
     }
 

@@ -13,6 +13,7 @@
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
+//! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
 
 pub mod attributes;
@@ -21,6 +22,7 @@ pub mod effects;
 mod eviction;
 pub mod fixed_entries;
 pub mod holdings;
+pub mod link_sources;
 pub mod listing;
 pub mod mount_paths;
 pub mod opens;
@@ -115,6 +117,7 @@ pub struct Caches {
     pub written: WrittenData,
     pub births: BirthTimes,
     pub holdings: Holdings,
+    pub sources: link_sources::LinkSources,
     /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
     pub confirmed: Vec<u64>,
     pub accepted_owners: AcceptedOwners,
@@ -153,7 +156,11 @@ impl Caches {
                 DataChange::Unknown => self.written.forget(inode),
             }
         }
+        if !touched.is_link() {
+            touched.targets().for_each(|inode| self.sources.forget(inode));
+        }
         if touched.is_all() {
+            self.sources.forget_all();
             self.written.forget_all();
             self.changed.note_all(self.changes);
         }
@@ -351,6 +358,7 @@ impl Caches {
         match change {
             Change::Everything => {
                 self.answers.forget_all();
+                self.sources.forget_all();
                 self.attributes.forget_all();
                 self.written.forget_all();
                 self.links.clear();
@@ -378,6 +386,7 @@ impl Caches {
     fn drop_inode(&mut self, inode: u64) -> Vec<HandleToClose> {
         self.forget_link(inode);
         self.answers.forget(inode);
+        self.sources.forget(inode);
         self.forget_data(inode);
         self.opens.invalidate(inode)
     }

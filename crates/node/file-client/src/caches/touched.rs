@@ -60,6 +60,7 @@ pub struct Modifications {
     written: Option<(u64, u64)>,
     /// The effect on the data of the inodes in `own`.
     data: DataChange,
+    is_link: bool,
     /// True if the node cannot tell which inodes the FUSE request modifies. All inodes must be treated as
     /// modified.
     all: bool,
@@ -118,6 +119,7 @@ impl Modifications {
                 touched.name(inode, name, kept, false);
                 if let (Opcode::Link, Ok(LinkRequest { old_inode })) = (request.opcode, request.record()) {
                     touched.inodes.push(old_inode);
+                    touched.is_link = true;
                 }
             }
             (Opcode::Unlink | Opcode::RemoveDirectory, ReplyEffect::Removed(name)) => {
@@ -185,6 +187,11 @@ impl Modifications {
         } else {
             DataChange::None
         }
+    }
+
+    /// Returns whether the request only gives a file another name.
+    pub fn is_link(&self) -> bool {
+        self.is_link
     }
 
     /// Returns true if the node cannot tell which inodes the FUSE request modifies. All inodes must be

@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
-use super::{CallKind, Client, Question, proc_sizes};
+use super::{CallKind, Caller, Client, Question, proc_sizes};
 use crate::attribute_changes::is_idle_truncation;
 use crate::caches::births;
 use crate::caches::effects::note_entry;
@@ -90,8 +90,11 @@ impl Client {
     /// in `mkdir -p`. Other callers wait for home: the directory may be a lock, whose holder must see their earlier writes.
     pub(super) fn look_up_existing(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
-        let is_lasting = || self.caches.kernel_cache.lasting_entry(directory, name).is_some();
-        if name != BYTECODE_CACHE || !is_lasting() {
+        let entry = self.caches.kernel_cache.lasting_entry(directory, name);
+        let holds = |(inode, caller): (u64, Caller)| self.caches.holdings.holds(inode, caller.job);
+        let is_no_lock = name == BYTECODE_CACHE && entry.is_some()
+            || entry.zip(self.deferring_caller(exchange)).is_some_and(holds);
+        if !is_no_lock {
             self.holder(exchange)?;
         }
 

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | create with `O_TRUNC` | yes | if it holds the directory |
 //! | any other creation | no | the same |
+//! | `link` | no | the same, and the file is held or a [link source](afield_link::deferred::LinkSource) |
 //! | mode, owner, times | if it has created the file | if it holds the file |
 //! | `open` for writing, `ftruncate` | no | the same |
 //! | `unlink`, `rmdir` | if it has created the file | if it holds the directory |
@@ -38,9 +39,9 @@ use afield_abi::fuse::{
 use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::Contents;
-use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, assigned_id};
+use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, assigned_id};
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_link::post_op::{EMPTY, PostOpAttributes};
+use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
@@ -60,13 +61,12 @@ use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
 /// Maximum number of deferred requests that home has not confirmed yet. At this limit, guests wait for home's reply.
 const UNCONFIRMED_MAX: Limit = Limit::new(4096, 3);
 
-/// Maximum number of files that are open without home having been asked. Each takes descriptors at home,
-/// and a program that keeps all its files open must be able to get `EMFILE`.
+/// Maximum number of files that are open without home having been asked, unless it [allows more](afield_link::post_op::OPENS).
+/// Each takes descriptors at home, and a program that keeps all its files open must be able to get `EMFILE`.
 const OPEN_MAX: Limit = Limit::new(32, 1);
 
-/// The limits that every supported file system allows: a file's size, its links, and the length of a link's target.
+/// The limits that every supported file system allows: a file's size, and the length of a link's target.
 const SIZE_MAX: u64 = 1 << 40;
-const LINKS_MAX: u32 = 1000;
 const TARGET_BYTES_MAX: usize = 1000;
 
 /// Returns whether a file that is opened with these flags can have write-behind.
@@ -288,18 +288,41 @@ impl Deferral<'_, '_> {
         Some(entry.as_bytes().to_vec())
     }
 
+    /// Returns whether home has allowed links to `inode` on `mount`, and no guest is changing that file. Home could otherwise
+    /// make a copy that lacks the change.
+    fn is_source(&self, inode: u64, mount: u8) -> bool {
+        let Client {
+            caches,
+            table,
+            write_behind,
+            ..
+        } = &*self.client;
+        let changes = |touched: &Modifications| {
+            touched.is_all() || !touched.is_link() && touched.targets().any(|it| it == inode)
+        };
+        caches.sources.mount(inode) == Some(mount)
+            && !write_behind.is_open(inode)
+            && !table.in_flight().any(|sent| changes(&sent.touched))
+    }
+
     fn link(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         let (directory, LinkRequest { old_inode: inode }) = (self.header.inode, self.request.record().ok()?);
         let mut attributes = self
             .known(inode)
             .filter(|it| (1..LINKS_MAX).contains(&it.links))?;
-        self.owns_name(name).and(self.held(inode))?;
-        if !self.client.caches.holdings.is_one_mount([inode, directory]) || attributes.uid != self.header.uid
-        {
+        let mount = self.owns_name(name)?.mount();
+        let is_held =
+            self.held(inode).is_some() && self.client.caches.holdings.is_one_mount([inode, directory]);
+        if attributes.uid != self.header.uid || !is_held && !self.is_source(inode, mount?) {
             return None;
         }
 
+        self.header.padding |= if is_held { 0 } else { LINKS_SOURCE };
         self.commit(None)?;
+        if !is_held {
+            self.client.count(Shortcut::LinkSources);
+            self.client.caches.sources.note_use(self.now);
+        }
         let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
         attributes.links += 1;
         caches.attributes.set(inode, &attributes, self.now);
@@ -526,7 +549,7 @@ impl Client {
             || self.caches.holdings.is_out_of_order
             || is_delegated && self.gate.is_invalidating()
             || self.table.deferred_count() >= UNCONFIRMED_MAX.get()
-            || opens && self.write_behind.deferred_count() >= OPEN_MAX.get();
+            || opens && self.write_behind.deferred_count() >= OPEN_MAX.get().max(self.opens_max);
         if must_wait {
             return None;
         }
@@ -565,6 +588,23 @@ impl Client {
             self.opened((request.opcode, exchange.inode()), &how, &mut body);
         }
         exchange.answer(&body)
+    }
+
+    /// Records how many more files guests may open without waiting, if one of these records from home says so.
+    pub(super) fn allow_opens(&mut self, records: &[PostOpAttributes]) {
+        let Some(directory) = records.iter().find(|after| after.flags & DEFERRABLE != 0) else {
+            return;
+        };
+
+        // Home has not counted the opens that are still on their way.
+        let counted = self
+            .write_behind
+            .deferred_count()
+            .saturating_sub(self.table.deferred_count());
+        self.opens_max = match field(directory.flags, OPENS) {
+            0 => 0,
+            units => counted + OPENS_UNIT * usize::from(units),
+        };
     }
 
     /// Handles home's reply to a deferred request, which has the real attributes. Home sends invalidations for failures

@@ -1,7 +1,10 @@
 //! Answers questions about the files that guests hold, and returns delegations.
 
-use afield_abi::fuse::{AccessRequest, Opcode, RequestHeader};
+use afield_abi::fuse::{AccessRequest, LinkRequest, Opcode, RequestHeader};
 use afield_link::deferred::{ASSIGNED, Delegation, Scope};
+use afield_link::post_op::{self, HELD};
+use afield_link::wire::WireError;
+use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::answers::answer_attributes;
@@ -9,6 +12,7 @@ use super::stages::{Exchange, Step};
 use super::{Caller, Client};
 use crate::caches::births;
 use crate::caches::holdings::Holder;
+use crate::table::Forwarded;
 
 impl Client {
     /// Returns the caller, if the node can predict the results of its changes.
@@ -36,6 +40,59 @@ impl Client {
         let AccessRequest { mask, .. } = exchange.request.record().ok()?;
         let is_owner = record.attributes.uid == exchange.request.header.uid;
         (is_owner && mask & !(record.attributes.mode >> 6 & known) == 0).then(|| exchange.answer(&[]))?
+    }
+
+    /// Fails the `rmdir` with which some programs find out that they have to empty a directory first.
+    pub(super) fn refuse_full_directory(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let holder = self.holder(exchange).filter(|it| matches!(it, Holder::Job(_)))?;
+        let (directory, name, caches) = (exchange.inode(), exchange.request.name().ok()?, &self.caches);
+        let [parent, child] = [directory, caches.kernel_cache.lasting_entry(directory, name)?]
+            .map(|inode| caches.holdings.own(inode, holder, self.now));
+
+        // A mount point would get `EBUSY`.
+        let is_certain = parent?.mount()? == child?.mount()?
+            && !self.is_anchored(directory, name)
+            && !self.gate.is_invalidating();
+        (is_certain && child?.has_entries()).then(|| exchange.fail(Errno::ENOTEMPTY))?
+    }
+
+    /// Adds a `directory` that home has given to the job of the pending request `unique`.
+    pub(super) fn hold_ahead(&mut self, unique: u64, directory: &[u8]) -> Result<(), WireError> {
+        let mut all = post_op::decode(directory)?;
+        self.allow_opens(&all.inodes);
+        let given = all.inodes.last_mut().filter(|given| given.flags & HELD != 0);
+        let given = given.ok_or(WireError::Malformed("held directory"))?;
+        self.owners
+            .iter_mut()
+            .for_each(|owners| owners.hide_in(&mut given.attributes));
+        let Some(request) = self.table.forwarded(unique) else {
+            return Ok(());
+        };
+
+        // Home has executed that request and the earlier deferred ones. Any other may change the directory, or move it out of the tree.
+        let may_change = |other: &Forwarded| {
+            let touched = &other.touched;
+            touched.is_all()
+                || touched.names().len() == 2
+                || touched.inodes().any(|inode| inode == given.inode)
+        };
+        let is_current = self.caches.is_fresh(given.inode, request.sent_at)
+            && !self
+                .table
+                .in_flight()
+                .any(|other| !std::ptr::eq(other, request) && may_change(other));
+        if let Some(creator) = request.creator.filter(|_| is_current) {
+            (self.caches.holdings).hold_ahead(given, &all.names, creator.job, (request.sent_at, self.now));
+        }
+        Ok(())
+    }
+
+    /// Returns the link sources if home would otherwise have no room for the ones that follow this link.
+    pub(super) fn make_room_for_sources(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let LinkRequest { old_inode } = exchange.request.record().ok()?;
+        let sources = self.caches.sources.make_room(old_inode)?;
+        self.give_back(sources);
+        None
     }
 
     /// Answers the `fstat` with which many libraries follow a creation. The times are lower bounds, and the first write
@@ -74,10 +131,13 @@ impl Client {
         self.give_back(Delegation::Files);
     }
 
-    /// Returns the spare inodes if guests have stopped using them.
+    /// Returns the spare inodes and link sources if guests have stopped using them.
     pub(super) fn return_unused(&mut self) {
         if self.spares.expire(self.now) {
             self.give_back(Delegation::Spares);
+        }
+        if let Some(sources) = self.caches.sources.expire(self.now) {
+            self.give_back(sources);
         }
     }
 

@@ -106,6 +106,8 @@ pub struct Client {
     own_sizes: OwnSizes,
     read_ahead: ReadAhead,
     spares: SpareInodes,
+    /// The number of open files up to which home allows further opens to be deferred.
+    opens_max: usize,
     /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
     has_rejection: bool,
     pub locks: Locks,
@@ -145,6 +147,7 @@ impl Client {
             own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
             spares: SpareInodes::default(),
+            opens_max: 0,
             has_rejection: false,
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),

@@ -73,6 +73,12 @@ impl Client {
                         false => unused.extend(self.caches.prefetched.hold_listing(inode, listing)),
                     }
                 }
+                Item::Source(source) => self.caches.sources.insert(source, !is_late, self.now),
+                Item::Held { .. } if is_late => {}
+                Item::Held { request, directory } => {
+                    self.hold_ahead(request, directory)?;
+                    self.count(Shortcut::Removals);
+                }
                 Item::Chunks { .. } if is_late || !self.uses(Shortcut::Contents) => {}
                 Item::Chunks { inode, first, end } => self.prefetch_chunks(inode, first.into()..end.into()),
             }

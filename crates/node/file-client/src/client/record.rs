@@ -192,6 +192,9 @@ impl Success<'_> {
                 new,
                 exchanged,
             } => {
+                sent.touched
+                    .targets()
+                    .for_each(|inode| caches.holdings.remove(inode));
                 let unrecorded = caches
                     .kernel_cache
                     .moved((directory, old), (*to, new), *exchanged);

@@ -62,6 +62,7 @@ impl Client {
                 .for_each(|after| owners.hide_in(&mut after.attributes));
         }
         let (unique, error) = (reply.unique, reply.error);
+        self.allow_opens(&reply.after.inodes);
         self.settle_waiting_write(&mut reply);
         match self.write_behind.replied(unique, error, reply.body(), self.now) {
             None => {}

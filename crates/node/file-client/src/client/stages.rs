@@ -117,6 +117,8 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename, Rename2], Client::defer),
         shortcut(S::Delegation, &[Open], Client::defer),
         shortcut(S::Delegation, &[Access], Client::access_held),
+        shortcut(S::Delegation, &[RemoveDirectory], Client::refuse_full_directory),
+        always(&[Link], Client::make_room_for_sources),
         shortcut(S::SpareInodes, &[GetAttributes, Statx], Client::describe_new),
         shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
@@ -272,7 +274,7 @@ impl Client {
 
         let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
         self.touch(&touched);
-        self.caches.holdings.sent(request, &touched);
+        self.caches.holdings.sent(request, &touched, self.caches.changes);
 
         let caller = self.deferring_caller(exchange);
         let may_hold = opcode.changes_names() && self.uses(Shortcut::Delegation);

@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use afield_linux::Pid;
 use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::io::Errno;
 
@@ -111,6 +112,10 @@ pub struct Inode {
     creator: Mutex<Weak<OpenFile>>,
     /// Whether the node has been allowed to keep the data of this file because it is unlinked.
     pub is_retainable: AtomicBool,
+    /// The pid of the guest for whose request the node has last been given this inode to hold.
+    pub held_for: Mutex<Pid>,
+    /// Whether this removed file has been [copied](crate::files::link_sources) to a name under which the node may still know it.
+    pub is_superseded: AtomicBool,
     /// Whether a deputy has shown the file in `/proc`, through which it can be opened without a name.
     pub is_mirrored: Mutex<bool>,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
@@ -152,6 +157,8 @@ impl Inode {
             reader: Mutex::default(),
             creator: Mutex::default(),
             is_retainable: AtomicBool::new(false),
+            held_for: Mutex::new(Pid::NONE),
+            is_superseded: AtomicBool::new(false),
             is_mirrored: Mutex::new(false),
             // fanotify reports such a link with the same file handle as the others.
             unwatchable: AtomicBool::new(identity.link != 0),

@@ -134,7 +134,7 @@ impl Prefetcher {
     }
 
     /// Returns the directory and name of a lookup that has found a cacheable file, new to the node.
-    fn found_name<'a>(&self, request: &'a [u8], reply: &[u8]) -> Option<(u64, &'a [u8])> {
+    pub(super) fn found_name<'a>(&self, request: &'a [u8], reply: &[u8]) -> Option<(u64, &'a [u8])> {
         let mut request = RequestCursor::new(request).ok()?;
         if request.header.opcode != Opcode::Lookup as u32 {
             return None;

@@ -26,6 +26,8 @@
 //! * Examining a directory that a guest has just made prefetches its listing, with which its removal begins.
 //! * Touching a package prefetches its small files.
 //! * Walking a tree prefetches the listings of the next directories.
+//! * Removing a part of an own tree does too, and lets the job hold them.
+//! * Linking files into an own tree lets the node defer links to the other files that it knows.
 //!
 //! One detector, `scans`, decides for lookups, queries, opens and walks how much to send.
 //!
@@ -37,11 +39,13 @@ mod lookups;
 mod order;
 mod own_process;
 mod packages;
+mod removals;
 mod replay;
 mod round;
 mod scans;
 mod sequential;
 mod siblings;
+mod sources;
 mod trace_file;
 mod traces;
 mod walk;
@@ -70,6 +74,7 @@ use rustix::fs::OFlags;
 use tracing::trace;
 use zerocopy::FromBytes;
 
+use super::changes::Position;
 use super::decode::RequestCursor;
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
@@ -198,6 +203,8 @@ pub struct Prefetcher {
     habit_misses: [AtomicU64; siblings::HABITS.len()],
     packages: Mutex<packages::Packages>,
     edits: Mutex<edits::Edits, rank::FileTable>,
+    removals: Mutex<removals::Removals>,
+    store: Mutex<sources::Store>,
     /// Whether a guest has looked up its own `/proc/PID/cgroup`.
     reads_cgroups: AtomicBool,
     sequential: Mutex<sequential::SequentialState, rank::FileTable>,
@@ -217,7 +224,7 @@ pub struct PrefetchBatch {
     /// The shortcut that has predicted them. Its number is the ID of the frame.
     pub source: Shortcut,
     begun: Option<LogPosition>,
-    changes: u64,
+    changes: Position,
     /// IDs of the inodes that this batch's prefetched replies concern.
     inodes: HashSet<u64>,
 }
@@ -246,6 +253,8 @@ impl Prefetcher {
             habit_misses: Default::default(),
             packages: Mutex::default(),
             edits: Mutex::default(),
+            removals: Mutex::default(),
+            store: Mutex::default(),
             reads_cgroups: AtomicBool::default(),
             sequential: Mutex::default(),
             walk_top: AtomicU64::default(),
@@ -292,6 +301,9 @@ impl Prefetcher {
 
         self.record_request(asking, request, reply, &mut send)?;
         self.own_cgroup(request, reply).map_or(Ok(()), &mut send)?;
+        self.prefetch_sources(request, reply, &mut send)?;
+        self.prefetch_store(request, reply, &mut send)?;
+        self.prefetch_removal(request, &mut send)?;
         self.prefetch_siblings(request, &mut send)?;
         self.prefetch_lookups(request, reply, &mut send)?;
         self.prefetch_sequential(asking, request, reply, &mut send)?;
@@ -591,6 +603,7 @@ impl Prefetcher {
         let Ok((request, _)) = RequestHeader::read_from_prefix(request) else {
             return Ok(());
         };
+        self.note_removal(&request);
         let directory = match Opcode::from_wire(request.opcode) {
             Some(Opcode::Rename | Opcode::Rename2) => Some(request.inode),
             Some(Opcode::Open) => self
@@ -661,10 +674,8 @@ impl Prefetcher {
         if let (Some(session), Some(begun)) = (self.files.cache.coherence(), answers.begun) {
             session.trailer(begun, None, payload);
         }
-        if self.files.changes.settled() == Some(answers.changes) {
-            return;
-        }
-        let mut inodes = answers.inodes.iter();
+        let changed = self.files.changes.since(answers.changes, &answers.inodes);
+        let mut inodes = changed.iter();
         if !inodes.all(|inode| invalidation::append(payload, Change::Contents { inode: *inode }).is_ok()) {
             // The earlier invalidations may have filled the payload, and this one includes them.
             payload.clear();
@@ -702,7 +713,7 @@ impl PrefetchBatch {
             source,
             payload: Vec::new(),
             begun: files.cache.coherence().map(|session| session.begin()),
-            changes: files.changes.settled().unwrap_or(u64::MAX),
+            changes: files.changes.position(),
             inodes: HashSet::new(),
         }
     }

@@ -128,8 +128,8 @@ impl<'a> Round<'a> {
         let before = self.answers.payload.len();
         prefetch::append(&mut self.answers.payload, item);
         self.bytes += self.answers.payload.len() - before;
-        // A range is no reply, and the node limits the data that it fetches.
-        self.count += usize::from(!matches!(item, Item::Chunks { .. }));
+        // These are no replies, and have their own limits.
+        self.count += usize::from(!matches!(item, Item::Chunks { .. } | Item::Source(_)));
         self.answers
             .inodes
             .extend(inodes.iter().filter(|inode| **inode != 0));

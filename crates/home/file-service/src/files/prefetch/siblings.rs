@@ -219,6 +219,8 @@ impl Prefetcher {
 impl Round<'_> {
     /// Answers the queries that guests make for every file. Does nothing if `inode` is unknown.
     pub(super) fn answer_habits(&mut self, inode: u64) {
+        self.expect_link(inode);
+
         let prefetcher = self.prefetcher;
         for (habit, misses) in HABITS.iter().zip(&prefetcher.habit_misses) {
             if misses.load(Ordering::Relaxed) >= HABIT_MISSES_MIN

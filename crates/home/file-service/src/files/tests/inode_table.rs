@@ -231,6 +231,7 @@ fn threads_share_the_service() {
         inodes,
         handles,
         descriptors,
+        ..
     } = client.service.counts();
     assert_eq!((inodes, handles, descriptors), (1, 0, 1));
     assert_eq!(std::fs::metadata(client.path("0")).unwrap().nlink(), 2);

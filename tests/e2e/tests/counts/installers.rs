@@ -1,0 +1,117 @@
+//! Tests that what installers do in an own directory costs no round trip for each file or directory.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Mode, require, script};
+
+/// Number of directories in the store, and of files in each.
+const PACKAGES: u64 = 100;
+const FILES: u64 = 6;
+
+fn arena() -> Arena {
+    require(&["python3"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.shorten_timer("recent-changes");
+    arena.start_node();
+    arena.write("install.py", script!("counts/installers/install.py"));
+    arena.prepare(&format!("python3 -S install.py store {PACKAGES} {FILES}"));
+    arena.start_delay(Duration::from_millis(2));
+    arena
+}
+
+/// Home prefetches no attributes of files that have just changed.
+fn await_age(arena: &Arena, tree: &str) {
+    arena.prepare(&format!(
+        "touch {tree}; while [ $(date +%s) -le $(stat -c %Z {tree}) ]; do sleep 0.1; done"
+    ));
+}
+
+/// Runs `script` in a job that owns `tree`, and limits its waits for these operations.
+#[track_caller]
+fn expect_waits(arena: &Arena, script: &str, operations: &[&str], waits_max: u64) {
+    let mut job = arena.afield_script(script);
+    job.arguments
+        .splice(2..2, ["--stay", "--own", "tree"].map(Into::into));
+    let running = arena.start(&job);
+    let pid = running.pid().to_string();
+    running.wait().expect_exit(0);
+
+    let causes = &arena.json(&["explain", "--json", &pid])["all"]["causes"];
+    let of_cause = |cause: &serde_json::Value| -> u64 {
+        operations
+            .iter()
+            .filter_map(|name| cause["operations"][name]["trips"].as_u64())
+            .sum()
+    };
+    let waits: u64 = causes
+        .as_object()
+        .expect("the causes")
+        .values()
+        .map(of_cause)
+        .sum();
+    assert!(
+        (1..=waits_max).contains(&waits),
+        "{script}: {waits} waits: {causes:#}"
+    );
+}
+
+#[test]
+fn links_from_a_store() {
+    let mut arena = arena();
+    // In the second run, the node knows the files before the job links any.
+    for _ in 0..2 {
+        expect_waits(
+            &arena,
+            "exec python3 -S install.py link",
+            &["link", "mkdir"],
+            PACKAGES / 4,
+        );
+        arena.prepare(
+            "diff -r store tree && test -z \"$(find tree -type f -links 1)\" && mv tree $(mktemp -d -p .)",
+        );
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn lookups_in_a_hashed_store() {
+    let mut arena = arena();
+    arena
+        .run(&arena.afield_script("exec python3 -S install.py store 0 0"))
+        .expect_exit(0);
+    await_age(&arena, "store");
+
+    let script = format!("exec python3 -S install.py index {PACKAGES} {FILES}");
+    expect_waits(&arena, &script, &["lookup", "link"], PACKAGES / 2);
+    arena.expect_clean();
+}
+
+#[test]
+fn many_open_files() {
+    let mut arena = arena();
+    expect_waits(
+        &arena,
+        "exec python3 -S install.py open 200",
+        &["create", "mkdir"],
+        20,
+    );
+    arena.prepare("test $(cat tree/* | wc -c) = 200");
+    arena.expect_clean();
+}
+
+#[test]
+fn removing_an_installed_tree() {
+    let mut arena = arena();
+    for script in ["exec rm -r tree", "exec python3 -S install.py remove"] {
+        arena.prepare("cp -r store tree");
+        await_age(&arena, "tree");
+        expect_waits(
+            &arena,
+            script,
+            &["unlink", "rmdir", "opendir", "readdir"],
+            PACKAGES / 2,
+        );
+        arena.prepare("test ! -e tree");
+    }
+    arena.expect_clean();
+}
