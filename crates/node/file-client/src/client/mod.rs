@@ -109,6 +109,8 @@ pub struct Client {
     read_ahead: ReadAhead,
     pub free_space: FreeSpace,
     spares: SpareInodes,
+    /// The number of open files up to which home allows further opens to be deferred.
+    opens_max: usize,
     /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
     has_rejection: bool,
     pub locks: Locks,
@@ -149,6 +151,7 @@ impl Client {
             read_ahead: ReadAhead::default(),
             free_space: FreeSpace::default(),
             spares: SpareInodes::default(),
+            opens_max: 0,
             has_rejection: false,
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),

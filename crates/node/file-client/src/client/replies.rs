@@ -65,6 +65,7 @@ impl Client {
         let (unique, error) = (reply.unique, reply.error);
         let records = std::mem::take(&mut reply.after.file_systems);
         self.free_space.replied(unique, records, self.now);
+        self.allow_opens(&reply.after.inodes);
         self.settle_waiting_write(&mut reply);
         match self.write_behind.replied(unique, error, reply.body(), self.now) {
             None => {}
