@@ -154,6 +154,7 @@ impl InvalidationLog {
                 return;
             }
         }
+        tracing::warn!("dropping a node's file cache: too many changes to send");
         let _ = invalidation::append(payload, Change::Everything);
     }
 }

@@ -8,13 +8,14 @@
 //! Request handlers must *mark the inode, then read its state, then declare the result cacheable*. If the
 //! inode changes between the read and the reply, an invalidation follows the reply ([`Subscription::trailer`]).
 //!
-//! If the queue overflows or the mark limit is reached, everything is invalidated. A mount or unmount
-//! invalidates the mount point's dentry, or everything if its effects may be wider.
+//! If the queue overflows or the mark limit is reached, everything is invalidated, and the log says so. A mount
+//! or unmount invalidates the mount point's dentry, or everything if its effects may be wider.
 //!
 //! **Writers.** A store to a shared mapping raises no event. A file's contents and attributes are therefore
 //! cacheable only while no other process has it open for writing. Home probes for writers by briefly taking a
 //! lease (`F_SETLEASE`), and probes again on each open event. Opens of other users' files, which allow no lease, are
 //! not watched. Probes that must open the file are rate-limited, because they raise open events for other afield daemons.
+//! A search at home opens many files of which the agent has no descriptor. It finds those by name, so that they stay cached.
 //!
 //! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
 //! reply that races with an invalidation. Home therefore sends the new attributes with each change
@@ -122,8 +123,15 @@ const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_F
 /// Maximum number of descriptors in `State::probes` before the events are read.
 const PROBES_OPEN_MAX: usize = 16;
 
-/// Minimum interval between resets of the fanotify group. When home reaches the limit on fanotify marks, it
-/// removes all of them and starts over.
+/// Number of tests for writers after which the kernel's queues are emptied. A search opens files faster than home
+/// tests them.
+const PROBES_PER_READ: usize = 256;
+
+/// Number of marks from which home removes them all when it gets no further one. A file without a mark costs a round
+/// trip at each use, whereas a dropped cache is refilled in bulk.
+const RESET_MARKS_MIN: usize = 4096;
+
+/// Minimum interval between such resets while home has fewer marks, as when other programs have taken the rest.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time for which a node may keep a file's newly fetched pages while it fetches other files.
@@ -155,6 +163,11 @@ pub trait InodeAccess: Send + Sync {
     /// Calls `inspect` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
     /// a file.
     fn with_descriptor(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
+
+    /// Returns an `O_PATH` descriptor of whatever has the inode's last known name, which may be another file.
+    fn open_last_name(&self, _inode: u64) -> Option<OwnedFd> {
+        None
+    }
 
     /// Calls `inspect` with an already open read-only descriptor of the inode. Returns false if there is none.
     fn with_reader(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
@@ -404,12 +417,9 @@ impl Coherence {
             tv_nsec: 0,
         };
         match poll(&mut polls, Some(&at_once)) {
-            Ok(0) | Err(Errno::INTR) => return,
-            Ok(_) => {}
-            Err(errno) => {
-                tracing::warn!("dropping all file caches: cannot poll for changes: {errno}");
-                return self.reset(state);
-            }
+            Ok(0) | Err(Errno::INTR) if !state.sources.has_backlog() => return,
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(errno) => return self.lose_events(state, format_args!("cannot poll for changes: {errno}")),
         }
 
         let mounted = !polls[0].revents().is_empty();
@@ -427,16 +437,13 @@ impl Coherence {
             }
         }
         drop(remounts);
-        if !changed {
+        if !changed && !state.sources.has_backlog() {
             return;
         }
 
         let events = match state.sources.read() {
             Ok(events) => events,
-            Err(errno) => {
-                tracing::warn!("dropping all file caches: cannot read changes: {errno}");
-                return self.reset(state);
-            }
+            Err(errno) => return self.lose_events(state, format_args!("cannot read changes: {errno}")),
         };
 
         authors.extend(authors_now(state));
@@ -445,6 +452,13 @@ impl Coherence {
             self.apply(state, event, &authors, &mut opened);
         }
         self.probe_opened_files(state, opened, &probes);
+    }
+
+    /// Assumes that any file has changed.
+    fn lose_events(&self, state: &mut State, cause: impl fmt::Display) {
+        tracing::warn!("dropping all file caches: {cause}");
+        unseen::record_loss(state);
+        self.reset(state);
     }
 
     /// Removes all fanotify marks and invalidates every node's entire file cache.
@@ -463,12 +477,15 @@ impl Coherence {
     }
 
     fn apply(&self, state: &mut State, event: &Event, authors: &HashSet<u32>, opened: &mut Opened) {
+        if event.mask & libc::FAN_Q_OVERFLOW != 0 {
+            return self.lose_events(
+                state,
+                "the queue of file events has overflowed (max_queued_events)",
+            );
+        }
         let own = event.pid == self.pid;
         if !own {
             unseen::record_event(state, event);
-        }
-        if event.mask & libc::FAN_Q_OVERFLOW != 0 {
-            return self.reset(state);
         }
 
         // If only one session can have made the change, that session already knows about it.
@@ -542,7 +559,11 @@ impl Coherence {
     /// their cached contents. Each file is tested once, however often it was opened.
     fn probe_opened_files(&self, state: &mut State, opened: Opened, probes: &HashMap<Key, OwnedFd>) {
         let mut agents = HashMap::new();
-        for (key, pids) in opened {
+        for (count, (key, pids)) in (1..).zip(opened) {
+            if count % PROBES_PER_READ == 0 {
+                state.sources.make_room();
+            }
+
             // Ignore other agents: they do not map files, and would see our probe as an open and probe in
             // turn.
             let mut others = pids
@@ -578,8 +599,12 @@ impl Coherence {
                 return;
             }
             let mut probe = None;
+            let mut test = |file: BorrowedFd<'_>| (writers, probe) = self.writers_of(mark, file);
             with_descriptor(state, &mark.key, &mut |table, inode| {
-                table.with_descriptor(inode, &mut |file| (writers, probe) = self.writers_of(mark, file))
+                table.with_descriptor(inode, &mut test)
+                    || find_by_name(table, inode, &mark.key)
+                        .map(|file| test(file.as_fd()))
+                        .is_some()
             });
             state.probes.extend(probe.map(|probe| (mark.key.clone(), probe)));
         }
@@ -660,6 +685,16 @@ impl Coherence {
 /// fanotify event.
 fn may_have_writers(mark: &Mark) -> bool {
     !mark.directory && mark.writers() != Writers::None
+}
+
+/// Returns an `O_PATH` descriptor of the file that `key` identifies, if it still has the name under which `table`
+/// knows it. An inotify watch identifies no file.
+fn find_by_name(table: &dyn InodeAccess, inode: u64, key: &Key) -> Option<OwnedFd> {
+    let file = key
+        .inotify_watch()
+        .is_none()
+        .then(|| table.open_last_name(inode))??;
+    key.identifies(file.as_fd()).then_some(file)
 }
 
 fn open_for_probe(file: BorrowedFd<'_>) -> rustix::io::Result<OwnedFd> {
@@ -825,18 +860,21 @@ fn watch(ready: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
         let Some(coherence) = coherence.upgrade() else {
             return;
         };
+        let is_busy;
         let tellers: Vec<Notifier> = {
             let mut state = coherence.lock();
             coherence.drain(&mut state);
+            is_busy = state.sources.is_busy();
+            left = state.sources.has_backlog();
             let all = state.listeners.values();
             all.filter(|listener| listener.log.has_pending(&listener.end) || listener.has_recall)
                 .filter_map(|listener| listener.notifier.clone())
                 .collect()
         };
-        left = !tellers.is_empty();
+        left |= !tellers.is_empty();
         tellers.iter().for_each(|tell| tell());
         drop((tellers, coherence));
-        pause = match left || begun.elapsed() > PAUSE_MAX {
+        pause = match left || is_busy || begun.elapsed() > PAUSE_MAX {
             true => PAUSE,
             false => (pause * 2).min(PAUSE_MAX),
         };

@@ -29,6 +29,9 @@ const GROUPS_MAX: usize = 16;
 /// Maximum number of events taken from a queue at once. More count as an overflow.
 const EVENTS_MAX: Limit = Limit::new(1 << 18, 64);
 
+/// Number of events in one read from which the queues count as filling quickly.
+const BURST_EVENTS_MIN: usize = 256;
+
 /// The handle type of a key that holds an inotify watch descriptor. Real types are not negative.
 const INOTIFY_KIND: i32 = -1;
 
@@ -86,6 +89,12 @@ impl Key {
         }
     }
 
+    /// Returns whether fanotify's events about `file` carry this key.
+    pub(super) fn identifies(&self, file: BorrowedFd<'_>) -> bool {
+        sys::handle(file).is_ok_and(|(kind, handle)| kind == self.kind && *handle == *self.handle)
+            && sys::file_system(file).is_ok_and(|(_, id)| id == self.file_system)
+    }
+
     /// Returns the watch descriptor, if inotify watches the inode.
     pub(super) fn inotify_watch(&self) -> Option<i32> {
         let bytes = self.handle.first_chunk().filter(|_| self.kind == INOTIFY_KIND)?;
@@ -103,6 +112,10 @@ pub(super) struct Sources {
     groups: HashMap<Option<[u8; 8]>, OwnedFd>,
     inotify: Option<Inotify>,
     buffer: Vec<u8>,
+    /// What [`make_room`](Self::make_room) has taken from the queues.
+    backlog: Result<Vec<Event>>,
+    /// Number of events that the last [`read`](Self::read) has returned.
+    last_count: usize,
 }
 
 #[derive(Debug)]
@@ -121,6 +134,8 @@ impl Sources {
             groups: HashMap::new(),
             inotify: None,
             buffer: vec![0; event::BUFFER_BYTES],
+            backlog: Ok(Vec::new()),
+            last_count: 0,
         })
     }
 
@@ -225,6 +240,7 @@ impl Sources {
 
     /// Unsubscribes from all inodes.
     pub(super) fn clear(&mut self) {
+        self.backlog = Ok(Vec::new());
         for group in self.groups.values() {
             if let Err(errno) = sys::remove_all_marks(group.as_fd()) {
                 tracing::warn!("cannot remove the fanotify marks: {errno}");
@@ -241,27 +257,48 @@ impl Sources {
         }
     }
 
+    /// Empties the kernel's queues, which hold only 16,384 events by default. The next [`read`](Self::read) returns
+    /// their events.
+    pub(super) fn make_room(&mut self) {
+        self.backlog = self.read();
+    }
+
+    /// Returns whether there are events that no queue signals.
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.backlog.as_ref().is_ok_and(Vec::is_empty)
+    }
+
+    /// Returns whether the next read should come soon.
+    pub(super) fn is_busy(&self) -> bool {
+        self.last_count >= BURST_EVENTS_MIN || self.has_backlog()
+    }
+
     /// Takes all queued events. After an error, some may have been lost.
     pub(super) fn read(&mut self) -> Result<Vec<Event>> {
-        let mut events = Vec::new();
+        let mut events = std::mem::replace(&mut self.backlog, Ok(Vec::new()))?;
         for group in self.groups.values() {
             read_group(group, &mut self.buffer, &mut events)?;
         }
         if let Some(inotify) = &mut self.inotify {
             inotify.read(&mut events)?;
         }
+        self.last_count = events.len();
         Ok(events)
     }
 }
 
 fn read_group(group: &OwnedFd, buffer: &mut [u8], events: &mut Vec<Event>) -> Result<()> {
+    let agent = Pid::current();
     while events.len() < EVENTS_MAX.get() {
         let mut rest = match rustix::io::retry_on_intr(|| rustix::io::read(group, &mut *buffer)) {
             Ok(0) | Err(Errno::AGAIN) => return Ok(()),
             count => &buffer[..count?],
         };
         while let Some((event, after)) = event::next_event(rest).map_err(|_| Errno::BADMSG)? {
-            events.push(event);
+            // Each test for writers raises such an event.
+            if (event.mask, event.pid) != (libc::FAN_OPEN, agent) {
+                events.push(event);
+            }
             rest = after;
         }
     }

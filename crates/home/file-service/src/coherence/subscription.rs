@@ -15,8 +15,8 @@ use super::log::{InvalidationLog, NextSequence};
 use super::writable_directories::WritableDirectories;
 use super::{
     Candidate, Coherence, DIRECTORY_MASK, Delegations, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, InodeAccess,
-    Key, LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, State, WatchError,
-    Watcher, WriteActivity, Writers, folds_case, notify_watchers, sys,
+    Key, LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, RESET_MARKS_MIN, Record, Search, State,
+    WatchError, Watcher, WriteActivity, Writers, folds_case, notify_watchers, sys,
 };
 use crate::files::PathDescriptor;
 
@@ -254,7 +254,8 @@ impl Subscription {
         }
         let key = match state.sources.add(on, mask, file) {
             Err(Errno::NOSPC | Errno::NOMEM)
-                if state.reset.is_none_or(|last| last.elapsed() > RESET_INTERVAL) =>
+                if state.records.len() >= RESET_MARKS_MIN
+                    || state.reset.is_none_or(|last| last.elapsed() > RESET_INTERVAL) =>
             {
                 tracing::warn!("dropping all file caches: {}", WatchError::Refused(Errno::NOSPC));
                 state.reset = Some(Instant::now());

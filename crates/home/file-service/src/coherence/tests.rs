@@ -15,14 +15,22 @@ use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use super::*;
 use crate::test_support;
 
-/// A test inode table that maps inode IDs to descriptors.
+/// A test inode table that maps inode IDs to descriptors, and to the paths of those that it has closed.
 #[derive(Default)]
-struct TestInodes(Mutex<HashMap<u64, OwnedFd>, rank::HeldTree>);
+struct TestInodes(
+    Mutex<HashMap<u64, OwnedFd>, rank::HeldTree>,
+    Mutex<HashMap<u64, PathBuf>>,
+);
 
 impl InodeAccess for TestInodes {
     fn with_descriptor(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let known = self.0.lock();
         known.get(&inode).map(|file| inspect(file.as_fd())).is_some()
+    }
+
+    fn open_last_name(&self, inode: u64) -> Option<OwnedFd> {
+        let path = self.1.lock().get(&inode)?.clone();
+        rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
     }
 
     fn with_reader(&self, _: u64, _: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
@@ -115,6 +123,14 @@ impl Home {
             self.session.is_searchable_by_all(&mark, file.as_fd());
         }
         self.known.0.lock().insert(inode, file);
+        mark
+    }
+
+    /// Like [`watch`](Self::watch), but keeps no descriptor.
+    fn watch_closed(&self, inode: u64, name: &str) -> Arc<Mark> {
+        let mark = self.watch(inode, name);
+        self.known.0.lock().remove(&inode);
+        self.known.1.lock().insert(inode, self.path(name));
         mark
     }
 
@@ -526,6 +542,38 @@ fn removed_file_releases_its_mark(home: &Home) {
     }
     assert!(!mark.is_alive());
     assert_eq!(home.session.coherence.marks.load(Ordering::SeqCst), 0);
+}
+
+#[test]
+fn files_without_descriptors_are_tested_by_name() {
+    let home = Home::new();
+    for (inode, name) in (2..).zip(["read", "mapped", "misnamed"]) {
+        home.make(name, &"x".repeat(4096));
+        home.watch_closed(inode, name);
+    }
+    home.run_external("cat read mapped misnamed > /dev/null");
+    assert_eq!(home.invalidations(), []);
+
+    // That another file has no writer says nothing about this one.
+    home.known.1.lock().insert(4, home.path("read"));
+    for (inode, name) in [(3, "mapped"), (4, "misnamed")] {
+        let writer = MmapWriter::of(&home, name);
+        assert!(
+            home.invalidations().contains(&OwnedChange::Contents(inode)),
+            "{name}"
+        );
+        writer.end();
+    }
+}
+
+#[test]
+fn events_that_leave_the_queue_early_are_reported() {
+    let home = Home::new();
+    home.make("file", "");
+    home.watch(2, "file");
+    home.run_external("echo > file");
+    home.session.coherence.lock().sources.make_room();
+    assert!(home.invalidations().contains(&OwnedChange::Contents(2)));
 }
 
 #[test]

@@ -53,6 +53,15 @@ impl UnseenChanges {
     }
 }
 
+/// Records that events were lost.
+pub(super) fn record_loss(state: &mut State) {
+    let all = state
+        .listeners
+        .values_mut()
+        .filter_map(|listener| listener.unseen.as_mut());
+    all.for_each(|unseen| unseen.insert(ForeignChange::Unknown));
+}
+
 /// Records an event that the agent has not caused.
 pub(super) fn record_event(state: &mut State, event: &Event) {
     // inotify reports the agent's changes like any other, so nothing that it watches is delegated.
@@ -66,13 +75,6 @@ pub(super) fn record_event(state: &mut State, event: &Event) {
         return;
     }
 
-    if event.mask & libc::FAN_Q_OVERFLOW != 0 {
-        let all = state
-            .listeners
-            .values_mut()
-            .filter_map(|listener| listener.unseen.as_mut());
-        all.for_each(|unseen| unseen.insert(ForeignChange::Unknown));
-    }
     if let Some(file) = event
         .target
         .as_ref()

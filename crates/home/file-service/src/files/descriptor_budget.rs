@@ -130,7 +130,7 @@ impl DescriptorBudget {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Returns whether an eviction is due. One visits every inode, so it waits until it can close many descriptors.
+    /// Returns whether an eviction is due. One visits every descriptor, so it waits until it can close many.
     pub fn is_exceeded(&self) -> bool {
         let (open, limit) = (self.open_count(), self.limit());
         let pinned = self.pinned.fetch_min(open, Ordering::Relaxed);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_linux::Pid;
-use rustix::fs::{Mode, OFlags, Statx};
+use rustix::fs::{Mode, OFlags, ResolveFlags, Statx};
 use rustix::io::Errno;
 
 use super::{Inode, InodeTable, PathDescriptor, Result, device_of, stat_cached};
@@ -101,6 +101,7 @@ impl InodeTable {
         let kept = Arc::clone(slot.get_or_insert_with(|| Arc::clone(&fresh)));
         drop(slot);
         drop(fresh);
+        self.with_descriptors.lock().insert(inode.id);
         if self.budget.is_exceeded() {
             self.evict(inode);
         }
@@ -114,6 +115,7 @@ impl InodeTable {
             .descriptor
             .lock()
             .get_or_insert_with(|| Arc::clone(descriptor));
+        self.with_descriptors.lock().insert(inode.id);
     }
 
     /// Keeps an inode's `O_PATH` descriptor open, since the inode may be impossible to reopen after an
@@ -158,28 +160,40 @@ impl InodeTable {
 
     /// Returns the cached descriptors of all inodes of type `kind` (`S_IFMT` bits).
     pub fn residents(&self, kind: u32) -> Vec<Arc<PathDescriptor>> {
-        let mut all = Vec::new();
-        for shard in &self.by_id {
-            let shard = shard.read();
-            let inodes = shard.values().filter(|inode| inode.identity.kind == kind);
-            all.extend(inodes.filter_map(|inode| inode.resident()));
-        }
-        all
+        let inodes = self.resident_inodes().into_iter();
+        inodes
+            .filter(|inode| inode.identity.kind == kind)
+            .filter_map(|inode| inode.resident())
+            .collect()
+    }
+
+    /// Returns the inodes that have a cached descriptor, in a time that does not depend on the number of others.
+    fn resident_inodes(&self) -> Vec<Arc<Inode>> {
+        let resident = |id| {
+            self.get(id)
+                .ok()
+                .filter(|inode| inode.descriptor.lock().is_some())
+        };
+        let check = |id| {
+            resident(id).or_else(|| {
+                // Another thread may cache a descriptor just before the removal.
+                self.with_descriptors.lock().remove(&id);
+                resident(id).inspect(|_| _ = self.with_descriptors.lock().insert(id))
+            })
+        };
+
+        let ids = Vec::from_iter(self.with_descriptors.lock().iter().copied());
+        ids.into_iter().filter_map(check).collect()
     }
 
     /// Returns the inodes whose cached `O_PATH` descriptors may be closed and were last used before the
     /// logical time `limit`. Each inode is paired with the time of its last use.
     fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Inode>)> {
-        let mut all = Vec::new();
-        for shard in &self.by_id {
-            let shard = shard.read();
-            all.extend(shard.values().filter_map(|inode| {
-                let touched = inode.touched.load(Ordering::Relaxed);
-                let open = touched < limit && inode.is_evictable() && inode.descriptor.lock().is_some();
-                open.then(|| (touched, Arc::clone(inode)))
-            }));
-        }
-        all
+        let inodes = self.resident_inodes().into_iter();
+        inodes
+            .map(|inode| (inode.touched.load(Ordering::Relaxed), inode))
+            .filter(|(touched, inode)| *touched < limit && inode.is_evictable())
+            .collect()
     }
 
     /// Closes the least recently used quarter of the cached `O_PATH` descriptors, but never the descriptor of
@@ -196,6 +210,31 @@ impl InodeTable {
             inode.close();
         }
         self.budget.record_eviction(count == candidates.len());
+    }
+
+    /// Opens the last known path of `inode` from the nearest directory that has a descriptor, past all layers.
+    /// Returns `None` if that leads through a shared file system, whose server may be down.
+    pub(super) fn open_below_resident(&self, mut inode: Arc<Inode>) -> Option<OwnedFd> {
+        let mut names = Vec::new();
+        let directory = loop {
+            names.push(inode.name()?.into_bytes());
+            inode = self.get(inode.parent()?).ok()?;
+            if inode.is_shared() || names.len() > DEPTH_MAX {
+                return None;
+            }
+            if let Some(descriptor) = inode.resident() {
+                break descriptor;
+            }
+        };
+
+        names.reverse();
+        let (path, flags) = (
+            names.join(&b'/'),
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        );
+        rustix::fs::openat2(&*directory, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)
+            .inspect_err(|errno| tracing::debug!("cannot find a watched file by its name: {errno}"))
+            .ok()
     }
 
     fn reopen(&self, layers: Next<'_>, inode: &Arc<Inode>) -> Result<Arc<PathDescriptor>> {

@@ -11,7 +11,7 @@ mod inode;
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ffi::CStr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -55,6 +55,8 @@ pub struct InodeTable {
     /// Maps each directory to the inode IDs of the files last seen in it.
     by_directory: [Mutex<Directories>; SHARDS],
     open_directories: Arc<OpenDirectories>,
+    /// The IDs of the inodes that have a cached descriptor, and of some that have lost theirs since the last eviction.
+    with_descriptors: Mutex<HashSet<u64, Mixing>>,
     next_id: AtomicU64,
     /// The number of open `O_PATH` descriptors, and the limit above which eviction starts.
     pub(super) budget: Arc<DescriptorBudget>,
@@ -87,6 +89,7 @@ impl InodeTable {
             by_identity: Default::default(),
             by_directory: Default::default(),
             open_directories: Arc::default(),
+            with_descriptors: Mutex::default(),
             next_id: AtomicU64::new(ROOT_INODE),
             budget: Arc::new(DescriptorBudget::new(budget)),
             devices,
@@ -234,6 +237,7 @@ impl InodeTable {
         });
         shard.entry(inode.identity).or_insert_with(|| Arc::clone(inode));
         inode.lookups.fetch_add(1, Ordering::AcqRel);
+        self.with_descriptors.lock().insert(inode.id);
     }
 
     pub fn find(&self, identity: &InodeIdentity) -> Option<Arc<Inode>> {
@@ -363,6 +367,10 @@ impl InodeAccess for InodeTable {
     fn with_descriptor(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let descriptor = self.get(inode).ok().and_then(|inode| inode.resident());
         descriptor.map(|descriptor| inspect(descriptor.as_fd())).is_some()
+    }
+
+    fn open_last_name(&self, inode: u64) -> Option<OwnedFd> {
+        self.open_below_resident(self.get(inode).ok()?)
     }
 
     fn with_reader(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
