@@ -11,6 +11,7 @@ extern crate afield_runner;
 mod between_guests;
 mod idle_agent;
 mod known;
+mod large_trees;
 mod prefetch;
 mod round_trips;
 

@@ -25,9 +25,9 @@
 //! * Opening a directory's files in order prefetches the next files and their contents.
 //! * Examining a directory that a guest has just made prefetches its listing, with which its removal begins.
 //! * Touching a package prefetches its small files.
-//! * Walking a tree prefetches the listings of the next directories.
+//! * Walking a tree, by listing its directories or by looking up its files, prefetches the listings of the next directories.
 //!
-//! One detector, `scans`, decides for lookups, queries, opens and walks how much to send.
+//! One detector, `scans`, decides for lookups, queries and opens within a directory how much to send.
 //!
 //! Home sends prefetched replies before it answers the triggering request, so the node has them when the
 //! guest continues.
@@ -201,8 +201,7 @@ pub struct Prefetcher {
     /// Whether a guest has looked up its own `/proc/PID/cgroup`.
     reads_cgroups: AtomicBool,
     sequential: Mutex<sequential::SequentialState, rank::FileTable>,
-    /// The directory at which the current walk has started.
-    walk_top: AtomicU64,
+    walks: Mutex<walk::Walks, rank::FileTable>,
     held_names: Mutex<lookups::HeldNames, rank::FileTable>,
     scans: Mutex<scans::Scans, rank::Scans>,
     /// The program that most recently opened each inode.
@@ -248,7 +247,7 @@ impl Prefetcher {
             edits: Mutex::default(),
             reads_cgroups: AtomicBool::default(),
             sequential: Mutex::default(),
-            walk_top: AtomicU64::default(),
+            walks: Mutex::default(),
             held_names: Mutex::default(),
             scans: Mutex::default(),
             opened: Mutex::default(),
@@ -294,6 +293,7 @@ impl Prefetcher {
         self.own_cgroup(request, reply).map_or(Ok(()), &mut send)?;
         self.prefetch_siblings(request, &mut send)?;
         self.prefetch_lookups(request, reply, &mut send)?;
+        self.prefetch_walk(request, reply, &mut send)?;
         self.prefetch_sequential(asking, request, reply, &mut send)?;
         self.prefetch_listings(asking, request, reply, send)
     }
@@ -306,9 +306,7 @@ impl Prefetcher {
             return true;
         }
         evict_expired(&mut listed);
-        if listed.len() < RECENT_MAX {
-            listed.insert(directory, Instant::now());
-        }
+        listed.insert(directory, Instant::now());
         false
     }
 
@@ -676,7 +674,15 @@ impl Prefetcher {
 /// If a table of recent prefetches is full, removes the entries that are older than `REPEAT_INTERVAL`.
 fn evict_expired<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
     if lately.len() >= RECENT_MAX {
-        lately.retain(|_, when| when.elapsed() < REPEAT_INTERVAL);
+        evict(lately, |when| when.elapsed() < REPEAT_INTERVAL);
+    }
+}
+
+/// Makes room in a full table. If most entries are recent, all go, or each further insertion would visit them again.
+fn evict<K, V>(table: &mut HashMap<K, V>, is_recent: impl Fn(&V) -> bool) {
+    table.retain(|_, value| is_recent(value));
+    if table.len() > RECENT_MAX / 2 {
+        table.clear();
     }
 }
 
@@ -688,7 +694,7 @@ fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
     let now = Instant::now();
     let is_due = match lately.get(&what) {
         Some(when) => now.duration_since(*when) >= REPEAT_INTERVAL,
-        None => lately.len() < RECENT_MAX,
+        None => true,
     };
     if is_due {
         lately.insert(what, now);

@@ -17,6 +17,8 @@ pub(super) enum Order {
     Named,
     /// Shorter names first, as numbers are.
     Numbered,
+    /// The reverse of the listing, as from a stack.
+    Reversed,
 }
 
 /// A directory's entries: their names, and IDs that rise in the order of the listing.
@@ -24,7 +26,7 @@ pub(super) enum Order {
 pub(super) struct Entries {
     all: Vec<(u64, Box<[u8]>)>,
     /// The indices into `all`, in each order.
-    sorted: [OnceLock<Vec<usize>>; 3],
+    sorted: [OnceLock<Vec<usize>>; 4],
 }
 
 impl Entries {
@@ -37,12 +39,17 @@ impl Entries {
         }
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.all.len()
+    }
+
     fn key(&self, index: usize, order: Order) -> (usize, &[u8]) {
         let name = &self.all[index].1;
         match order {
             Order::Listed => (index, name),
             Order::Named => (0, name),
             Order::Numbered => (name.len(), name),
+            Order::Reversed => (usize::MAX - index, name),
         }
     }
 
@@ -78,6 +85,13 @@ impl Entries {
         self.sorted(order)[start..]
             .iter()
             .map(|index| (self.all[*index].0, &*self.all[*index].1))
+    }
+
+    /// Returns the names before `next`, or all of them if there is no such entry, nearest first.
+    pub(super) fn before(&self, next: Option<u64>, order: Order) -> impl Iterator<Item = &[u8]> {
+        let end = next.and_then(|next| self.position(next, order));
+        let indices = self.sorted(order)[..end.unwrap_or(self.all.len())].iter();
+        indices.rev().map(|index| &*self.all[*index].1)
     }
 
     /// Finds an order in which `entry` comes shortly after `last`. `usual` is tried first.

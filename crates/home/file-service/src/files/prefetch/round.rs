@@ -327,12 +327,6 @@ impl<'a> Round<'a> {
         self.list_with(inode, 0..=WALK_ENTRIES_MAX, true);
     }
 
-    /// Prefetches a large directory's listing with its entries' attributes. Does nothing for a small
-    /// directory, for which [`list`](Self::list) already includes the attributes.
-    pub(super) fn list_many(&mut self, inode: u64) {
-        self.list_with(inode, ATTRIBUTES_MAX + 1..=WALK_ENTRIES_MAX, true);
-    }
-
     /// Prefetches the listing and attributes of a directory that no guest is expected to list, if the number of its
     /// entries is within `counts`. Returns whether it is.
     pub(super) fn list_within(&mut self, inode: u64, counts: RangeInclusive<usize>) -> bool {
@@ -358,12 +352,7 @@ impl<'a> Round<'a> {
 
     /// Returns the names in a directory, unless its listing exceeds `bytes_max`.
     pub(super) fn names(&mut self, inode: u64, bytes_max: usize) -> Option<Vec<Box<[u8]>>> {
-        let mut listing = None;
-        self.with_open_directory(inode, false, |round, handle| {
-            listing = round.entries(Opcode::ReadDirectory, (inode, handle), bytes_max);
-        });
-
-        let (entries, _) = listing?;
+        let entries = self.plain_entries(inode, bytes_max)?;
         let names = Entries::new(&entries, false).map(|listed| listed.name);
         Some(
             names
@@ -371,6 +360,15 @@ impl<'a> Round<'a> {
                 .map(Into::into)
                 .collect(),
         )
+    }
+
+    /// Returns a directory's entries as `READDIR` does, unless they exceed `bytes_max`. Sends nothing.
+    pub(super) fn plain_entries(&mut self, inode: u64, bytes_max: usize) -> Option<Vec<u8>> {
+        let mut listing = None;
+        self.with_open_directory(inode, false, |round, handle| {
+            listing = round.entries(Opcode::ReadDirectory, (inode, handle), bytes_max);
+        });
+        listing.map(|(entries, _)| entries)
     }
 
     /// Calls `read` with a handle of a directory, if the node may cache its listing. `is_read` allows a change
@@ -448,6 +446,7 @@ impl<'a> Round<'a> {
         }
         let entries = &entries[..];
         self.push([inode, 0], &Item::Listing { inode, full, entries });
+        self.prefetcher.note_listing(inode, entries, full);
 
         if full {
             let mut links = 0;

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::order::Order;
 use super::siblings::Query;
-use super::{RECENT_MAX, REPEAT_INTERVAL};
+use super::{RECENT_MAX, REPEAT_INTERVAL, evict};
 
 /// The operation that a scan applies to each entry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -17,8 +17,6 @@ pub(super) enum Visit {
     LookUp,
     Query(Query),
     Read,
-    /// It opens the subdirectories, at any depth.
-    Enter,
 }
 
 /// A directory, and what is done to its entries.
@@ -59,8 +57,6 @@ impl Visit {
             Self::Query(Query::Acls) => (1, 1, 4096, 4096, NEVER, NEVER),
             Self::Query(_) =>           (1, 2, 4096, 4096, NEVER, NEVER),
             Self::Read =>               (2, 1,    8,  256,    32, NEVER),
-            // Python opens a few neighbouring directories to import packages.
-            Self::Enter =>              (3, 3,    4,  256,     0, NEVER),
         };
         Rule { trend, misses_min, window_min, window_max, confident_window, unordered_misses_min }
     }
@@ -94,7 +90,7 @@ pub(super) struct Trend {
 #[derive(Debug, Default)]
 pub(super) struct Scans {
     active: HashMap<Key, Scan>,
-    trends: [Trend; 4],
+    trends: [Trend; 3],
 }
 
 impl Scan {
@@ -133,9 +129,7 @@ impl Scans {
         }
         trend.misses += 1;
 
-        let Some(scan) = self.advance(key, entry, now) else {
-            return 0;
-        };
+        let scan = self.advance(key, entry, now);
         scan.misses += 1;
         let (misses, trend) = (scan.misses, &mut self.trends[rule.trend]);
         match step {
@@ -160,15 +154,12 @@ impl Scans {
         }
     }
 
-    /// Records that the node has got as far as `entry`. Returns `None` if there are too many scans.
-    pub(super) fn advance(&mut self, key: &Key, entry: u64, now: Instant) -> Option<&mut Scan> {
+    /// Records that the node has got as far as `entry`.
+    pub(super) fn advance(&mut self, key: &Key, entry: u64, now: Instant) -> &mut Scan {
         if self.get(key, now).is_none() {
             self.active.remove(key);
             if self.active.len() >= RECENT_MAX {
-                self.active.retain(|_, scan| scan.is_recent(now));
-            }
-            if self.active.len() >= RECENT_MAX {
-                return None;
+                evict(&mut self.active, |scan| scan.is_recent(now));
             }
         }
 
@@ -181,7 +172,7 @@ impl Scans {
             serial,
         });
         (scan.last, scan.time, scan.serial) = (entry, now, serial);
-        Some(scan)
+        scan
     }
 
     /// Ends a scan, and closes the window of its kind.
@@ -218,17 +209,6 @@ mod tests {
         );
         assert_eq!(windows(scans, (2, Visit::Read), [Away, Away, Away, Near]), [0; 4]);
         assert_eq!(windows(scans, (3, Visit::Read), [NEXT]), [32]);
-    }
-
-    #[test]
-    fn a_walk_begins_with_the_third_directory() {
-        let (scans, key) = (&mut Scans::default(), (1, Visit::Enter));
-        assert_eq!(
-            windows(scans, key.clone(), [Near, Near, NEXT, NEXT, Near, NEXT]),
-            [0, 0, 4, 8, 8, 16]
-        );
-        scans.end(&key);
-        assert_eq!(windows(scans, key, [Near, NEXT, Near, NEXT]), [0, 0, 4, 8]);
     }
 
     #[test]

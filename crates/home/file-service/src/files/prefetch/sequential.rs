@@ -144,7 +144,6 @@ impl Prefetcher {
                 }
             }
             Some(Opcode::OpenDirectory) => {
-                self.prefetch_walk(inode, &mut send)?;
                 let reads_files = self.sequential.lock().walker.1;
                 let count = if reads_files {
                     self.scans.lock().inherited_window(&Visit::Read)
@@ -214,7 +213,7 @@ impl Prefetcher {
             }
             let next = self
                 .next_directory(directory)
-                .or_else(|| self.next_on_walk(directory));
+                .or_else(|| round.next_on_walk(directory));
             let Some(next) = next else {
                 break;
             };
@@ -319,12 +318,12 @@ impl Prefetcher {
     }
 
     /// Returns the order that guests have last followed in reading files.
-    pub(super) fn reading_order(&self) -> Order {
+    fn reading_order(&self) -> Order {
         self.scans.lock().trend(&Visit::Read).order
     }
 
     /// Returns the inode IDs of the [`children`](Self::children) in that order.
-    pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<u64> {
+    fn ordered_children(&self, directory: u64, kind: u32) -> Vec<u64> {
         let children = self.children(directory, kind);
         children
             .after(None, self.reading_order())
