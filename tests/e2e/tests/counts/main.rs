@@ -12,6 +12,7 @@ mod between_guests;
 mod idle_agent;
 mod installers;
 mod known;
+mod large_trees;
 mod locks;
 mod prefetch;
 mod round_trips;
