@@ -9,6 +9,7 @@ modes! {
     keys in keys_reach_readline_and_the_programs_after_it [remote];
     unread in a_key_that_is_only_awaited_stays_at_home [remote];
     progress in progress_is_shown_and_removed [remote];
+    contained in progress_of_a_contained_job_is_on_the_screen [remote];
     intact in paced_transfers_arrive_intact [remote];
 }
 
@@ -92,6 +93,26 @@ fn progress(mode: Mode) {
         Vec::from_iter(terminal.text().lines().take(2)),
         ["before", "^Cafter"]
     );
+    terminal.keys("\n");
+    assert_eq!(terminal.wait().0, Ended::Exit(3));
+    arena.expect_clean();
+}
+
+fn contained(mode: Mode) {
+    let mut arena = start(mode, 1 << 20);
+    arena.prepare("head -c 60M /dev/urandom >big");
+    let script = "trap 'echo after; read line; exit 3' INT; echo before; cksum big";
+    let mut job = arena.afield_script(script);
+    if !afield_e2e::is_contained() {
+        job.arguments.insert(2, "--contain".into());
+    }
+    job.environment.push(("TERM".into(), "xterm".into()));
+    let terminal = arena.open_terminal(&job, &arena.work(), (24, 100));
+    terminal.until("sending big: ");
+
+    terminal.keys("\x03");
+    terminal.until("after");
+    assert!(!terminal.text().contains("sending"), "{}", terminal.text());
     terminal.keys("\n");
     assert_eq!(terminal.wait().0, Ended::Exit(3));
     arena.expect_clean();

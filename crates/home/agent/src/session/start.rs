@@ -84,7 +84,7 @@ pub fn start_job(
     job.set_reports_stops(request.spawn.ignored & afield_home_sys::signals::only(libc::SIGCHLD) == 0);
     let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
     entry.verbose = request.verbose;
-    session.reports.transfers().begin(&entry, request.wants_advice);
+    session.reports.transfers().begin(&entry, &request);
     entry.status.lock().mobility.stays = request.stay;
     entry.status.lock().program.command = join_arguments(&request.spawn.arguments.join(&b' '));
     session.reports.log().placed(&entry, &request);

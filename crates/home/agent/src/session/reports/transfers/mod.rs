@@ -12,6 +12,7 @@ use afield_abi::fuse::{Opcode, ReadRequest, RequestHeader};
 use afield_file_service::files::FileService;
 use afield_link::wire::{HandleHeader, HandleOp, presentable};
 use afield_linux::Pid;
+use afield_proto::messages::RunRequest;
 use afield_proto::reports::Transfer;
 use afield_streams::table::{OutputKind, Streams};
 use afield_sync::Mutex;
@@ -64,11 +65,12 @@ impl Transfers {
         }
     }
 
-    /// Registers a new job, whose terminal shows progress if it `wants_progress`.
-    pub(crate) fn begin(&self, root: &DeputyEntry, wants_progress: bool) {
-        self.jobs
-            .lock()
-            .insert(root.job, Entry::new(root, wants_progress.then(Screen::default)));
+    /// Registers a new job, whose terminal shows progress if it wants advice.
+    pub(crate) fn begin(&self, root: &DeputyEntry, request: &RunRequest) {
+        let containment = request.spawn.containment.as_ref();
+        let is_relayed = containment.is_some_and(|it| it.relayed_terminal.is_some());
+        let screen = request.wants_advice.then(|| Screen::new(is_relayed));
+        self.jobs.lock().insert(root.job, Entry::new(root, screen));
     }
 
     pub(crate) fn set_starter(&self, pid: Pid) {

@@ -2,6 +2,9 @@
 //!
 //! The text is drawn on the cursor's line if that is known to be empty, and otherwise in the window's title. It appears only while
 //! the job prints nothing, and is gone before the job's next output.
+//!
+//! A program that has turned line editing off may have its cursor anywhere. A contained job's modes are on its node, and home's
+//! terminal is always raw, so such a program is recognized by its output instead.
 
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
@@ -24,8 +27,10 @@ const RESTORE_TITLE: &str = "\x1b[23;2t";
 #[derive(Debug)]
 pub(super) struct Terminal {
     file: OwnedFd,
-    /// Whether the job leads the foreground group, and leaves line editing to the kernel.
-    is_plain: bool,
+    /// Whether the job leads the foreground group.
+    leads: bool,
+    /// Whether line editing is left to the kernel.
+    is_canonical: bool,
 }
 
 impl Terminal {
@@ -47,8 +52,12 @@ pub(super) fn foreground_terminal(job: Pid, is_member: impl Fn(Pid) -> bool) -> 
 
     let flags = OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let file = rustix::fs::open(path_of_terminal(device)?, flags, Mode::empty()).ok()?;
-    let is_plain = leads && tcgetattr(&file).ok()?.local_modes.contains(LocalModes::ICANON);
-    Some(Terminal { file, is_plain })
+    let is_canonical = tcgetattr(&file).ok()?.local_modes.contains(LocalModes::ICANON);
+    Some(Terminal {
+        file,
+        leads,
+        is_canonical,
+    })
 }
 
 /// The part of a control sequence in which output has ended.
@@ -66,6 +75,8 @@ pub(super) struct Screen {
     sequence: Sequence,
     /// Whether the cursor's line may show output.
     has_text: bool,
+    /// Whether the job's terminal is relayed, and its output has never moved the cursor by a control sequence.
+    only_scrolls: bool,
     /// Whether the job has written to a pipe or socket, whose reader may print at any time.
     is_shared: bool,
     last_output: Option<Instant>,
@@ -74,13 +85,22 @@ pub(super) struct Screen {
 }
 
 impl Screen {
+    pub fn new(is_relayed: bool) -> Self {
+        let mut screen = Self::default();
+        screen.only_scrolls = is_relayed;
+        screen
+    }
+
     /// Prepares for `data` to be written to the terminal.
     pub fn handle_output(&mut self, data: &[u8], now: Instant) {
         self.hide();
         self.last_output = Some(now);
 
-        let last_line = data.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
-        for byte in &data[last_line..] {
+        let start = match self.only_scrolls {
+            true => 0,
+            false => data.iter().rposition(|byte| *byte == b'\n').unwrap_or(0),
+        };
+        for byte in &data[start..] {
             (self.sequence, self.has_text) = match (self.sequence, *byte) {
                 (_, b'\n') => (Sequence::None, false),
                 (_, ESCAPE) => (Sequence::Escape, self.has_text),
@@ -94,7 +114,12 @@ impl Screen {
                 (Sequence::Escape, b']' | b'P' | b'_') | (Sequence::String, _) => {
                     (Sequence::String, self.has_text)
                 }
-                _ => (Sequence::None, true),
+                // `tput sgr0` selects a character set in this way.
+                (Sequence::Escape, b'(') | (Sequence::None, _) => (Sequence::None, true),
+                (Sequence::Escape | Sequence::Parameters, _) => {
+                    self.only_scrolls = false;
+                    (Sequence::None, true)
+                }
             };
         }
     }
@@ -110,7 +135,8 @@ impl Screen {
             return;
         }
 
-        let uses_line = terminal.is_plain && !self.has_text && !self.is_shared;
+        let is_plain = terminal.leads && (terminal.is_canonical || self.only_scrolls);
+        let uses_line = is_plain && !self.has_text && !self.is_shared;
         let before = self.shown.take().map_or("", |(_, removal)| removal);
         if uses_line {
             let columns = tcgetwinsize(&terminal.file).map_or(0, |size| usize::from(size.ws_col));
@@ -141,9 +167,12 @@ mod tests {
     use super::*;
 
     /// Returns what showing and removing progress writes, a `pause` after the job's `output`.
-    fn written(output: &str, is_plain: bool, pause: Duration) -> String {
-        let ((reader, writer), mut screen, now) =
-            (std::io::pipe().unwrap(), Screen::default(), Instant::now());
+    fn written(output: &str, is_canonical: bool, pause: Duration) -> String {
+        written_on(Screen::default(), output, is_canonical, pause)
+    }
+
+    fn written_on(mut screen: Screen, output: &str, is_canonical: bool, pause: Duration) -> String {
+        let ((reader, writer), now) = (std::io::pipe().unwrap(), Instant::now());
         output
             .as_bytes()
             .chunks(3)
@@ -151,7 +180,8 @@ mod tests {
         screen.show(
             Terminal {
                 file: writer.into(),
-                is_plain,
+                leads: true,
+                is_canonical,
             },
             "progress",
             now + pause,
@@ -174,6 +204,17 @@ mod tests {
                 written(output, true, QUIET_TIME).ends_with(RESTORE_TITLE),
                 "{output:?}"
             );
+        }
+    }
+
+    #[test]
+    fn a_relayed_terminal_is_used_until_a_program_moves_the_cursor() {
+        let relayed = |output| written_on(Screen::new(true), output, false, QUIET_TIME);
+        for output in ["", "\x1b[1mCompiling\x1b(B\x1b[m\r\n", "50 %\r\x1b[Kdone\r\n"] {
+            assert!(relayed(output).ends_with(ERASE), "{output:?}");
+        }
+        for output in ["$ ", "one\r\ntwo\x1b[H\n", "one\r\ntwo\x1bM\n"] {
+            assert!(relayed(output).ends_with(RESTORE_TITLE), "{output:?}");
         }
     }
 
