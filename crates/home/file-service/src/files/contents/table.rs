@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use afield_link::contents::{Hash, SEGMENT_BYTES, Segment, hash};
+use afield_link::contents::{Hash, INLINE_BYTES_MAX, SEGMENT_BYTES, Segment, hash};
 use afield_linux::{Limit, proc};
 use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::Statx;
@@ -108,9 +108,9 @@ impl Stamp {
     }
 
     /// Returns whether the hashes are worth saving. Images of file systems have whole seconds, which are often the same in
-    /// every build.
+    /// every build. A small file's saved hash would keep its data from going to a node that has never had it.
     fn outlasts_agent(&self) -> bool {
-        self.size > SEGMENT_BYTES && self.changed.1 != 0
+        self.size > INLINE_BYTES_MAX as u64 && self.changed.1 != 0
     }
 
     fn is_other_version_of(&self, other: &Self) -> bool {
@@ -292,6 +292,12 @@ mod tests {
         };
         table.add(STAMP, 1, Arc::clone(&hashes));
         table.add(in_image, 1, Arc::clone(&hashes));
+        let [small, medium] = [0, 1].map(|more| Stamp {
+            size: INLINE_BYTES_MAX as u64 + more,
+            ..STAMP
+        });
+        table.add(small, 0, Arc::clone(&hashes));
+        table.add(medium, 0, Arc::clone(&hashes));
         table.was_sent(&hash(b"small"));
         let bytes = table.encode("first").unwrap();
 
@@ -299,6 +305,7 @@ mod tests {
             let mut next = Table::default();
             next.decode(&bytes, boot).unwrap();
             assert_eq!(next.segment(&STAMP, 1), expected);
+            assert_eq!((next.file(&small), next.file(&medium)), (None, expected));
             assert_eq!((next.segment(&in_image, 1), next.file(&STAMP)), (None, None));
             assert!(next.was_sent_earlier(&hash(b"small")));
         }
