@@ -78,6 +78,7 @@ fn first_words() {
         cpus: 4,
         caches_contents: false,
         is_cache_warm: false,
+        finds_copies: false,
         direct: Vec::new(),
         file_systems: 2,
         outage: Default::default(),

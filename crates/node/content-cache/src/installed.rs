@@ -1,17 +1,18 @@
-//! Reads chunks of home's files from identical files on the node: installed libraries, and copies below the
-//! directories of `direct=`.
+//! Reads chunks of home's files from identical files on the node: installed libraries, copies below the
+//! directories of `direct=`, and those in the user's [own account](crate::account).
+//!
+//! A path only says where to look. Each chunk is checked against home's hash, so the node's file may differ or change at any time.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
-use std::sync::OnceLock;
 
 use afield_link::contents::{CHUNK_BYTES, Hash, hash};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
-use crate::direct::DirectAccess;
+use crate::Store;
 
 /// The directory whose public files need no grant.
 const SYSTEM: &str = "/usr/";
@@ -21,8 +22,6 @@ const SYSTEM: &str = "/usr/";
 pub struct Installed {
     path: PathBuf,
     size: u64,
-    /// A file below [`SYSTEM`] is opened by the first read.
-    file: OnceLock<Option<File>>,
 }
 
 impl Installed {
@@ -31,17 +30,30 @@ impl Installed {
         (!path.is_empty()).then(|| Self {
             path: OsStr::from_bytes(path).into(),
             size,
-            file: OnceLock::new(),
         })
     }
 
     /// Reads the chunk at `index`. Returns `None` unless its hash is `wanted`.
-    pub fn read(&self, index: u64, wanted: &Hash, access: &DirectAccess) -> Option<Vec<u8>> {
-        match self.file.get_or_init(|| self.open()) {
-            Some(file) => self.read_from(file, index, wanted),
-            // A data set can have more files than a process can keep open.
-            None => self.read_from(&access.open_granted(&self.path).ok()?, index, wanted),
+    ///
+    /// `copy` keeps the node's file open for one batch of chunks. A data set can have more files than a process can keep open.
+    pub fn read(&self, index: u64, wanted: &Hash, store: &Store, copy: &mut Option<File>) -> Option<Vec<u8>> {
+        if let Some(file) = copy {
+            return self.read_from(file, index, wanted);
         }
+
+        let attempt = |file: File| {
+            let piece = self.read_from(&file, index, wanted)?;
+            *copy = Some(file);
+            Some(piece)
+        };
+        let granted = || store.direct.open_granted(&self.path).ok();
+        let mut candidates = (self.open_public().or_else(granted).into_iter()).chain(
+            store
+                .account
+                .iter()
+                .flat_map(|it| it.candidates(&self.path, self.size)),
+        );
+        candidates.find_map(attempt)
     }
 
     fn read_from(&self, file: &File, index: u64, wanted: &Hash) -> Option<Vec<u8>> {
@@ -52,7 +64,7 @@ impl Installed {
     }
 
     /// Returns `None` unless the file has the right size, is world-readable, and is writable only by root.
-    fn open(&self) -> Option<File> {
+    fn open_public(&self) -> Option<File> {
         let path = self.path.strip_prefix(SYSTEM).ok()?;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let system = rustix::fs::open(SYSTEM, flags, Mode::empty()).ok()?;
@@ -77,8 +89,14 @@ mod tests {
         let env = std::fs::read(&path).unwrap();
         let name = path.as_os_str().as_encoded_bytes();
         let piece = &env[..env.len().min(CHUNK_BYTES)];
+        let parent = tempfile::tempdir().unwrap();
+        let policy = crate::Policy {
+            directory: parent.path().join("store"),
+            most_bytes: 0,
+        };
+        let store = Store::open(&policy, "home").unwrap();
         let found = |name: &[u8], size: usize, hash: &Hash| {
-            Installed::at(name, size as u64)?.read(0, hash, &DirectAccess::default())
+            Installed::at(name, size as u64)?.read(0, hash, &store, &mut None)
         };
 
         let right = hash(piece);

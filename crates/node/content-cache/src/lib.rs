@@ -12,9 +12,12 @@
 //! only if its hash matches its name, since it may have been corrupted, truncated by a crash or tampered
 //! with. Nothing is ever synced, because lost pieces are fetched again.
 //!
+//! Pieces are read in batches. The disk gets the requests for a whole batch at once, as it would for one large file.
+//!
 //! Several session processes share one store. When it is full, or the disk lacks its [reserve](space), the least recently
 //! used pieces are evicted.
 
+pub mod account;
 pub mod direct;
 pub mod installed;
 mod quota;
@@ -23,17 +26,19 @@ pub mod tree;
 pub mod writers;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use afield_link::contents::{CHUNK_BYTES, Hash, hash};
 use afield_linux::Errno;
+use rustix::fs::Advice;
 use thiserror::Error;
 use tracing::{debug, warn};
 
+use account::Account;
 use direct::DirectAccess;
 use quota::{CacheQuota, Scope};
 use space::Amount;
@@ -98,6 +103,8 @@ pub struct Store {
     next: AtomicU64,
     /// The files that are not cached, because the node mounts them too.
     pub direct: DirectAccess,
+    /// Set if the home may use copies of its files in the node's account.
+    pub account: Option<Account>,
 }
 
 impl Store {
@@ -130,6 +137,7 @@ impl Store {
             share: None,
             next: AtomicU64::new(0),
             direct: DirectAccess::default(),
+            account: None,
         })
     }
 
@@ -138,6 +146,12 @@ impl Store {
     pub fn with_direct_access(self, directories: Vec<PathBuf>) -> Self {
         let direct = DirectAccess::new(directories);
         Self { direct, ..self }
+    }
+
+    /// Lets the session use the files of `account`, which the home must be able to read anyway.
+    #[must_use]
+    pub fn with_account(self, account: Option<Account>) -> Self {
+        Self { account, ..self }
     }
 
     /// Limits this home's part of the cache, and evicts what exceeds the limit.
@@ -224,31 +238,36 @@ impl Store {
     }
 
     fn path(&self, hash: &Hash) -> PathBuf {
-        let text: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        let text: String = digits
+            .filter_map(|digit| char::from_digit(digit.into(), 16))
+            .collect();
         self.directory.join(&text[..2]).join(&text[2..])
     }
 
-    /// Returns whether a chunk with this hash is cached, without verifying it.
-    pub fn has(&self, wanted: &Hash) -> bool {
-        self.path(wanted).exists()
+    /// Opens the chunk with this hash, if it is cached, and lets the kernel read it in the background.
+    pub fn request(&self, wanted: &Hash) -> Option<Piece> {
+        let (path, hash) = (self.path(wanted), *wanted);
+        // The mtime records the last use, so each use would update the atime too.
+        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOATIME;
+        let file = match OpenOptions::new().read(true).custom_flags(flags).open(&path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => {
+                debug!("{}: {error}", path.display());
+                return None;
+            }
+        };
+
+        if let Err(errno) = rustix::fs::fadvise(&file, 0, None, Advice::WillNeed) {
+            debug!("{} is not read ahead: {errno}", path.display());
+        }
+        Some(Piece { file, path, hash })
     }
 
     /// Returns the chunk of file data with this hash, if it is cached and intact.
     pub fn read(&self, wanted: &Hash) -> Option<Vec<u8>> {
-        let path = self.path(wanted);
-        match read_piece(&path) {
-            Ok(piece) if hash(&piece) == *wanted => Some(piece),
-            Ok(_) => {
-                warn!("removing corrupt {}", path.display());
-                remove(&path);
-                None
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => {
-                debug!("{}: {error}", path.display());
-                None
-            }
-        }
+        self.request(wanted)?.read()
     }
 
     /// Evicts chunks of all homes, so that the disk's reserve stays free when `more` is written.
@@ -333,22 +352,39 @@ impl Store {
     }
 }
 
-/// Reads a cached chunk from disk and updates its last-use time.
-fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
-    let mut file = OpenOptions::new()
-        .read(true)
-        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-        .open(path)?;
-    let status = file.metadata()?;
-    if !status.is_file() {
-        return Err(io::Error::other("no file"));
+/// A cached chunk that has been [requested](Store::request) from the disk, and has not been verified.
+#[derive(Debug)]
+pub struct Piece {
+    file: File,
+    path: PathBuf,
+    hash: Hash,
+}
+
+impl Piece {
+    /// Returns the data if it is intact, and otherwise removes the chunk.
+    pub fn read(self) -> Option<Vec<u8>> {
+        match self.read_unverified() {
+            Ok(piece) if hash(&piece) == self.hash => return Some(piece),
+            Ok(_) => {
+                warn!("removing corrupt {}", self.path.display());
+                remove(&self.path);
+            }
+            Err(error) => debug!("{}: {error}", self.path.display()),
+        }
+        None
     }
-    let mut piece = Vec::with_capacity(status.len().min(CHUNK_BYTES as u64) as usize + 1);
-    Read::by_ref(&mut file)
-        .take(CHUNK_BYTES as u64 + 1)
-        .read_to_end(&mut piece)?;
-    mark_used(&file, &status);
-    Ok(piece)
+
+    fn read_unverified(&self) -> io::Result<Vec<u8>> {
+        let status = self.file.metadata()?;
+        if !status.is_file() {
+            return Err(io::Error::other("no file"));
+        }
+
+        let mut piece = vec![0; status.len().min(CHUNK_BYTES as u64 + 1) as usize];
+        self.file.read_exact_at(&mut piece, 0)?;
+        mark_used(&self.file, &status);
+        Ok(piece)
+    }
 }
 
 /// Records a cached chunk's last use in its file's mtime, which is otherwise unused because chunks are

@@ -47,6 +47,18 @@ fn chunks_are_shared_between_sessions() {
 }
 
 #[test]
+fn a_requested_chunk_outlasts_its_eviction() {
+    let place = StoreDirectory::new();
+    let store = place.store("a", 1 << 20);
+    let wanted = keep(&store, &piece(1));
+    let requested = store.request(&wanted).unwrap();
+
+    store.clear().unwrap();
+    assert!(store.request(&wanted).is_none());
+    assert_eq!(requested.read(), Some(piece(1)));
+}
+
+#[test]
 fn a_home_does_not_see_what_another_has_sent() {
     let place = StoreDirectory::new();
     let (one, other) = (place.store("a", 1 << 20), place.store("b", 1 << 20));
@@ -234,13 +246,13 @@ fn a_home_limits_and_clears_only_its_own_part() {
     own.limit(10_000).unwrap();
     assert_eq!(own.bytes().unwrap(), 9000);
     for number in 20..40 {
-        assert!(own.has(&keep(&own, &piece(number))));
+        assert!(own.read(&keep(&own, &piece(number))).is_some());
         assert!(own.bytes().unwrap() <= 10_000);
     }
 
     own.clear().unwrap();
     assert_eq!(own.bytes().unwrap(), 0);
-    assert!(own.has(&keep(&own, &piece(0))));
+    assert!(own.read(&keep(&own, &piece(0))).is_some());
     own.remove().unwrap();
     assert_eq!(other.bytes().unwrap(), 20_000);
     other.remove().unwrap();

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use afield_content_cache::account::Account;
 use afield_context::{Context, pacing};
 use afield_devices::{Allocation, DeviceGrant, Lender, Volumes};
 use afield_intercept::installer::Installer;
@@ -315,6 +316,7 @@ fn serve_sandbox(
     let cache = terms.cache();
     let store = cache.as_ref().and_then(HomeCache::for_session);
     let store = store.map(|store| store.with_direct_access(terms.limits.direct.clone()));
+    let store = store.map(|store| store.with_account(terms.has_account.then(Account::current)));
     let stored = HomeFiles {
         cache,
         volumes: terms.volumes.clone(),
@@ -610,6 +612,7 @@ fn welcome(
         cpus: thread::available_parallelism().map_or(1, |count| count.get() as u32),
         caches_contents: store.is_some(),
         is_cache_warm: store.is_some_and(afield_content_cache::Store::is_warm),
+        finds_copies: store.is_some_and(|store| store.account.is_some()),
         direct: direct.to_vec(),
         file_systems: file_systems as u32,
         outage,

@@ -144,6 +144,8 @@ pub struct Welcome {
     pub caches_contents: bool,
     /// Whether that cache has data from this home's earlier sessions.
     pub is_cache_warm: bool,
+    /// Whether the node looks for copies of home's files in its account. Home then sends their paths.
+    pub finds_copies: bool,
     /// The directories below which the node reads large files from its own mounts, if they are the same as home's.
     pub direct: Vec<std::path::PathBuf>,
     /// How many of home's file systems the node can show to guests with distinct device numbers (`st_dev`).

@@ -138,6 +138,7 @@ fn peer_of_another_version() {
             cpus: 1,
             caches_contents: false,
             is_cache_warm: false,
+            finds_copies: false,
             direct: Vec::new(),
             file_systems: 1,
             outage: Default::default(),

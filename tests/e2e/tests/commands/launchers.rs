@@ -40,6 +40,11 @@ fn a_login_raises_the_default_size_of_the_cache() {
 }
 
 #[test]
+fn only_a_login_uses_the_copies_in_the_nodes_account() {
+    check(script!("launchers/copies.sh"));
+}
+
+#[test]
 fn a_container_with_default_options_names_what_works() {
     require(&["bwrap", "python3"]);
     check(script!("launchers/container.sh"));

@@ -72,7 +72,8 @@ impl Session {
         afield_linux::process::keep_freed_memory();
         let fencing = Fencing::new(&deputies);
         let chain = fencing.record(confinement.layers()?);
-        let service = FileService::new(Path::new("/"), coherence, chain, file_options(&link, &budget))?;
+        let options = file_options(&link, &budget, &confinement);
+        let service = FileService::new(Path::new("/"), coherence, chain, options)?;
         let export = Arc::new(Export::new(&link, service, confinement, announced_mounts));
 
         // The node's disk is not encrypted.
@@ -158,12 +159,18 @@ impl Session {
     }
 }
 
-fn file_options(link: &NodeLink, budget: &PrefetchBudget) -> afield_file_service::files::Options {
+fn file_options(
+    link: &NodeLink,
+    budget: &PrefetchBudget,
+    confinement: &Confinement,
+) -> afield_file_service::files::Options {
     // The embedded node's files are local, and its round trips are cheap.
     let (welcome, is_remote) = (link.welcome(), link.embedded_pid().is_none());
     afield_file_service::files::Options {
         content_cache: welcome.caches_contents && is_remote,
         is_cache_warm: welcome.is_cache_warm,
+        // A file's real path may lie outside a restricted node's grant.
+        sends_paths: welcome.finds_copies && !confinement.view().is_restricted(),
         direct: welcome.direct.clone(),
         node_page_bytes: welcome.platform.page_bytes,
         speculates: budget.answers_max > 0 && is_remote,

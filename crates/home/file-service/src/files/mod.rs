@@ -213,6 +213,8 @@ pub struct Options {
     pub content_cache: bool,
     /// That cache may have what an earlier agent has sent.
     pub is_cache_warm: bool,
+    /// The node may have a copy of any file, and needs its path to find that.
+    pub sends_paths: bool,
     /// The node reads large files below these directories from its own mounts.
     pub direct: Vec<std::path::PathBuf>,
     /// Home does extra work to save round trips: it prefetches, hashes ahead and allows deferred creations.

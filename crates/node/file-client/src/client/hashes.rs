@@ -17,16 +17,20 @@ impl Client {
         handle: u64,
         waiter: Waiter,
     ) {
-        let Some(contents) = &mut self.contents else {
-            return;
-        };
+        if let Some(contents) = &mut self.contents {
+            let queries = contents.await_hashes(query, waiter);
+            self.send_queries(queries, header, handle);
+        }
+    }
+
+    pub(super) fn send_queries(&mut self, queries: Vec<Query>, header: RequestHeader, handle: u64) {
         let header = RequestHeader {
             pid: Pid::NONE,
             extension_length: 0,
             ..header
         };
 
-        for query in contents.await_hashes(query, waiter) {
+        for query in queries {
             let unique = self.send_own(header, Opcode::Read, query.record(handle).as_bytes());
             self.table.insert(unique, Entry::Hashes(query));
         }

@@ -10,7 +10,7 @@ use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use super::{Client, Event};
 use crate::contents::{
-    self, CachedRead, Chunks, Departure, Digest, DueFetch, Fetch, Load, LoadPurpose, Reader, Waiter,
+    self, Ahead, CachedRead, Chunks, Departure, Digest, DueFetch, Fetch, Load, LoadPurpose, Reader, Waiter,
 };
 use crate::read_ahead;
 use crate::request::Request;
@@ -76,17 +76,20 @@ impl Client {
         };
         let forwarded = exchange.forwarded.take()?;
         contents.schedule.adopt(read.version(), reader.job);
-        let following = if looks_ahead {
+        let ahead = if looks_ahead {
             contents.look_ahead(&read)
         } else {
-            Vec::new()
+            Ahead::default()
         };
 
         let request = for_home(&exchange.request, exchange.pid());
         self.advance_read(exchange.unique(), forwarded, read, request, None);
-        for fetch in following {
-            self.count(Shortcut::ChunksAhead);
-            self.fetch(fetch, reader, false);
+        self.send_queries(ahead.queries, reader.header, reader.record.handle);
+        for (fetches, wants_data) in [(ahead.next, true), (ahead.likely, false)] {
+            for fetch in fetches {
+                self.count(Shortcut::ChunksAhead);
+                self.fetch(fetch, reader, wants_data);
+            }
         }
         Some(Step::Taken)
     }

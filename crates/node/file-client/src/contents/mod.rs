@@ -10,6 +10,7 @@
 //!
 //! This module does its own read-ahead, because an unprivileged user cannot enlarge the kernel's. The window grows
 //! from 256 KiB to 8 MiB, or less on a slow link. Reading the disk and hashing are [tasks](Load) for other threads.
+//! Ahead of a sequential reader, they load and verify the chunks that the node has, so that its reads are answered from memory.
 
 mod bandwidth;
 mod changes;
@@ -97,6 +98,17 @@ pub(crate) struct CachedRead {
 pub(crate) struct Fetch {
     version: Version,
     pieces: Range<u64>,
+}
+
+/// What to get ahead of a read.
+#[derive(Debug, Default)]
+pub(crate) struct Ahead {
+    /// The chunks that a sequential reader is about to need in memory.
+    pub next: Vec<Fetch>,
+    /// The chunks that only have to be on the node.
+    pub likely: Vec<Fetch>,
+    /// The requests for the hashes that a sequential reader needs after those.
+    pub queries: Vec<Query>,
 }
 
 /// The credentials and the open file with which the node reads ahead.
@@ -366,11 +378,12 @@ impl Contents {
     }
 
     /// Returns the chunks to get after `read`, which are then in flight.
-    pub fn look_ahead(&mut self, read: &CachedRead) -> Vec<Fetch> {
+    pub fn look_ahead(&mut self, read: &CachedRead) -> Ahead {
         let Some(file) = current(&mut self.files, read.fetch.version).filter(|file| file.direct.is_none())
         else {
-            return Vec::new();
+            return Ahead::default();
         };
+        let (version, is_streaming) = (file.version, file.readahead.is_streaming(read.offset));
         let room = READAHEAD_BYTES_MAX.get().saturating_sub(self.in_flight_bytes);
         let (hashes, readahead) = (&file.hashes, &mut file.readahead);
         let mut is_wanted = |piece: u64, may_be_absent: bool| {
@@ -381,19 +394,29 @@ impl Contents {
         let (range, block) = ((read.offset, read.size as u64), self.bandwidth.block_chunks());
         let block = if file.is_bulk { 1 } else { block };
         readahead.limit(self.schedule.window_bytes());
-        let mut ranges = readahead.follow(range, file.version.size, block, |piece| {
-            is_wanted(piece, file.is_absent)
+        let ranges = readahead.follow(range, version.size, block, |piece| {
+            is_wanted(piece, file.is_absent || is_streaming)
         });
+        let room = (room / CHUNK_BYTES).saturating_sub(ranges.iter().cloned().flatten().count());
+        let mut ahead = Ahead::default();
+        match is_streaming {
+            true => ahead.next = split_fetches(version, ranges),
+            false => ahead.likely = split_fetches(version, ranges),
+        }
 
         // The file is in use, so the rest of its record is worth fetching now.
-        if !readahead.postponed.is_empty() && file.installed.is_none() {
+        if !readahead.postponed.is_empty() && !file.is_installed {
             let own = read.covered().unwrap_or_default();
-            let room = (room / CHUNK_BYTES).saturating_sub(ranges.iter().cloned().flatten().count());
             let due = std::iter::from_fn(|| readahead.postponed.pop_first()).take(room);
             let due: Vec<u64> = due.filter(|piece| !own.contains(piece)).collect();
-            ranges.extend(readahead.reserve(due, |piece| is_wanted(piece, true)));
+            let ranges = readahead.reserve(due, |piece| is_wanted(piece, true));
+            ahead.likely.extend(split_fetches(version, ranges));
         }
-        split_fetches(file.version, ranges)
+
+        if is_streaming {
+            ahead.queries = self.queries_ahead_of(read);
+        }
+        ahead
     }
 
     /// Returns those of `pieces` that a starting program needs from disk or from home. They are then in flight, so

@@ -104,6 +104,11 @@ impl<W> Readahead<W> {
         self.reserve(from..until, wanted)
     }
 
+    /// Returns whether a read at `offset` continues several sequential ones. Loading a library takes fewer.
+    pub fn is_streaming(&self, offset: u64) -> bool {
+        offset == self.next && self.window > WINDOW_BYTES_MIN
+    }
+
     /// Limits the window to what keeps `link_bytes` in flight, although it is refilled by halves.
     pub fn limit(&mut self, link_bytes: usize) {
         self.window_max = (2 * link_bytes as u64).clamp(2 * WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);

@@ -82,16 +82,32 @@ impl Contents {
             return Vec::new();
         }
         self.queries.insert(query, vec![waiter]);
+        [vec![query], self.queries_after(query)].concat()
+    }
 
-        // Look as far ahead as the file has been read in sequence.
-        let Query { version, segment } = query;
+    /// Returns the requests to send if `read` enters a segment, so that a sequential reader does not run out of hashes.
+    pub(super) fn queries_ahead_of(&mut self, read: &CachedRead) -> Vec<Query> {
+        let (version, segment) = (read.version(), read.offset.div_ceil(SEGMENT_BYTES));
+        match segment
+            < read
+                .offset
+                .saturating_add(read.size as u64)
+                .div_ceil(SEGMENT_BYTES)
+        {
+            true => self.queries_after(Query { version, segment }),
+            false => Vec::new(),
+        }
+    }
+
+    /// Looks as far ahead as the file has been read in sequence. The returned requests are then in flight.
+    fn queries_after(&mut self, Query { version, segment }: Query) -> Vec<Query> {
         let is_answered = |earlier: &u64| {
             self.manifest(version)
                 .is_some_and(|file| file.answered.contains(earlier))
         };
         let count = (0..segment).rev().take(AHEAD_MAX).take_while(is_answered).count();
 
-        let mut queries = vec![query];
+        let mut queries = Vec::new();
         for next in (segment + 1..).take(count) {
             if let Some(next) = self.query_for(version, Segment::chunks(version.size, next))
                 && let Entry::Vacant(entry) = self.queries.entry(next)

@@ -50,7 +50,7 @@ pub struct Chunk {
 #[derive(Debug)]
 pub enum Found {
     Nothing,
-    /// The chunk is in the disk cache. This suffices unless the load [wants data](Load::wants_data).
+    /// The chunk is in the disk cache, and the kernel is reading it. This suffices unless the load [wants data](Load::wants_data).
     Stored,
     Data(Arc<[u8]>),
 }

@@ -200,9 +200,56 @@ fn scattered_reads_of_a_large_file_fetch_nothing_else() {
     let cache = &mut with_large_file(1 << 30);
     for index in 1..500 {
         let read = reading(version(1 << 30), index << 20, 4096);
-        assert!(cache.look_ahead(&read).is_empty() && cache.is_sparse(&read));
+        let ahead = cache.look_ahead(&read);
+        assert!(ahead.next.is_empty() && ahead.likely.is_empty() && ahead.queries.is_empty());
+        assert!(cache.is_sparse(&read));
         assert!(matches!(cache.step(&read), Step::Ask));
     }
+}
+
+#[test]
+fn a_sequential_reader_finds_hashes_and_cached_chunks_in_memory() {
+    let (size, read_bytes) = (64 << 20, 2 * CHUNK_BYTES);
+    let (cache, piece) = (&mut with_large_file(size), Arc::<[u8]>::from(data(CHUNK_BYTES)));
+    let answer = |cache: &mut Contents, query: Query| {
+        let chunks = contents::Segment::chunks(size, query.segment);
+        let hashes = &Vec::from_iter(chunks.map(|index| hash(&index.to_le_bytes())));
+        cache.add_segment(query, Some(contents::Segment { size, hashes }));
+    };
+    let reader = Reader {
+        header: RequestHeader::default(),
+        record: ReadRequest::default(),
+        job: afield_linux::Pid::NONE,
+    };
+    for segment in 0..2 {
+        let Step::Query(query) = step_at(cache, segment * contents::SEGMENT_BYTES, read_bytes) else {
+            panic!("the hashes are unknown");
+        };
+        answer(cache, query);
+    }
+
+    let mut loads = 0;
+    for offset in (0..size).step_by(read_bytes) {
+        let read = reading(version(size), offset, read_bytes);
+        let ahead = cache.look_ahead(&read);
+        assert!(
+            offset < 1 << 20 || matches!(cache.step(&read), Step::Reply(_)),
+            "{offset}"
+        );
+
+        ahead.queries.into_iter().for_each(|query| answer(cache, query));
+        for fetch in ahead.next {
+            assert_eq!(cache.query_for_fetch(&fetch), None);
+            let mut load = cache.search_disk(&fetch, reader, true).unwrap();
+            for chunk in &mut load.chunks {
+                chunk.found = Found::Data(Arc::clone(&piece));
+            }
+            assert!(cache.loaded(&load).is_empty());
+            loads += 1;
+        }
+    }
+    assert!(loads <= 2 * (size >> 20), "{loads}");
+    assert_eq!(cache.in_flight_bytes, 0);
 }
 
 #[test]

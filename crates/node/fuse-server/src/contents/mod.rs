@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_content_cache::Store;
+use afield_content_cache::{Piece, Store};
 use afield_context::threads;
 use afield_file_client::Excerpt;
 use afield_file_client::contents::{Chunks, Digest, Found, Load};
@@ -134,36 +134,33 @@ impl DiskCache {
             read.data = self.store.direct.read(&read.file, read.offset, read.size);
         }
 
-        let wants_data = load.wants_data();
+        // The disk works on all chunks while the first are hashed.
+        let (wants_data, mut requested) = (load.wants_data(), Vec::new());
         for chunk in load
             .chunks
             .iter_mut()
             .filter(|chunk| matches!(chunk.found, Found::Nothing))
         {
-            if let Some(data) = self.unsaved.lock().get(&chunk.hash) {
-                chunk.found = if wants_data {
-                    Found::Data(Arc::clone(data))
-                } else {
-                    Found::Stored
-                };
-                continue;
+            let unsaved = self.unsaved.lock().get(&chunk.hash).cloned();
+            match unsaved {
+                Some(data) if wants_data => chunk.found = Found::Data(data),
+                Some(_) => chunk.found = Found::Stored,
+                None => match self.store.request(&chunk.hash) {
+                    Some(_) if !wants_data => chunk.found = Found::Stored,
+                    piece => requested.push((chunk, piece)),
+                },
             }
-            if !wants_data && load.installed.is_none() {
-                chunk.found = if self.store.has(&chunk.hash) {
-                    Found::Stored
-                } else {
-                    Found::Nothing
-                };
-                continue;
-            }
+        }
 
-            let installed = load
-                .installed
-                .as_ref()
-                .and_then(|file| file.read(chunk.index, &chunk.hash, &self.store.direct));
-            load.is_installed = installed.is_some();
-            load.installed.take_if(|_| installed.is_none());
-            if let Some(data) = installed.or_else(|| self.store.read(&chunk.hash)) {
+        let mut copy = None;
+        for (chunk, piece) in requested {
+            let data = piece.and_then(Piece::read).or_else(|| {
+                let data = (load.installed.as_ref()?).read(chunk.index, &chunk.hash, &self.store, &mut copy);
+                load.is_installed = data.is_some();
+                load.installed.take_if(|_| data.is_none());
+                data
+            });
+            if let Some(data) = data {
                 chunk.found = Found::Data(data.into());
             }
         }

@@ -72,6 +72,7 @@ impl TestNode {
             cpus: 1,
             caches_contents: true,
             is_cache_warm: false,
+            finds_copies: false,
             direct: Vec::new(),
             file_systems: 1,
             outage: Default::default(),

@@ -91,6 +91,7 @@ fn welcome() -> Vec<u8> {
         cpus: 1,
         caches_contents: false,
         is_cache_warm: false,
+        finds_copies: false,
         direct: Vec::new(),
         file_systems: 1,
         outage: Default::default(),

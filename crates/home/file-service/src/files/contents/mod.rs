@@ -340,9 +340,10 @@ impl ContentHashes {
                     || copy.is_some()
             }),
         };
+        let is_sought = self.options.sends_paths && stamp.size > INLINE_BYTES_MAX as u64;
         let path = match node_has_hashes || matches!(owned_info, OwnedContentInfo::Whole(_)) {
             true => None,
-            false => copy.or_else(|| path_of(file).filter(|path| path.starts_with(SYSTEM))),
+            false => copy.or_else(|| path_of(file).filter(|path| is_sought || path.starts_with(SYSTEM))),
         };
 
         let sent = match &owned_info {
