@@ -96,6 +96,12 @@ impl Screen {
         self.hide();
         self.last_output = Some(now);
 
+        // The node echoes control keys, such as `^C`. Progress may follow them, as it follows the echo of home's own terminal.
+        let is_echo = || data.chunks(2).all(|key| matches!(key, [b'^', b'@'..=b'_']));
+        if self.only_scrolls && self.sequence == Sequence::None && is_echo() {
+            return;
+        }
+
         let start = match self.only_scrolls {
             true => 0,
             false => data.iter().rposition(|byte| *byte == b'\n').unwrap_or(0),
@@ -210,7 +216,12 @@ mod tests {
     #[test]
     fn a_relayed_terminal_is_used_until_a_program_moves_the_cursor() {
         let relayed = |output| written_on(Screen::new(true), output, false, QUIET_TIME);
-        for output in ["", "\x1b[1mCompiling\x1b(B\x1b[m\r\n", "50 %\r\x1b[Kdone\r\n"] {
+        for output in [
+            "",
+            "^@",
+            "\x1b[1mCompiling\x1b(B\x1b[m\r\n",
+            "50 %\r\x1b[Kdone\r\n",
+        ] {
             assert!(relayed(output).ends_with(ERASE), "{output:?}");
         }
         for output in ["$ ", "one\r\ntwo\x1b[H\n", "one\r\ntwo\x1bM\n"] {
