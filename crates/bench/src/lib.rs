@@ -17,6 +17,7 @@
 //! | `checkpoint` | writing as many bytes to `$TMPDIR` |
 //! | `edit`: change a file and run pytest, 15 ms away | rsync and ssh over an open connection |
 //! | `edit --projects`: the same with real projects, contained and on a terminal | the same, and a native run |
+//! | `laptop` | ssh, with rsync where files have to be copied |
 //! | `layers` | afield without layers |
 //! | `messages` | a ping-pong, and redis |
 //!
@@ -57,7 +58,9 @@ mod work;
 use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::num::NonZeroU64;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use afield_proto::place::Place;
@@ -77,6 +80,9 @@ use project::Project;
 use sockets::Side;
 pub use sockets::relay_to;
 pub use work::do_work;
+
+/// The argument of `--program`.
+static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
 /// Why a benchmark failed.
 #[derive(Debug, thiserror::Error)]
@@ -149,7 +155,7 @@ pub struct Bench {
     capacity: capacity::CapacityOptions,
     #[command(flatten)]
     laptop: laptop::LaptopOptions,
-    /// For `edit`: download these real projects, or all, and run them contained
+    /// For `edit`: download these real projects, or all, and run them contained. For `laptop`: [default: dotenv,strsim]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',', num_args = 0..=1)]
     projects: Option<Vec<edit::Kind>>,
     /// For `trips` and `capacity`: the tools to measure [default: all that are installed]
@@ -164,6 +170,9 @@ pub struct Bench {
     /// For `checkpoint`: the process's memory
     #[arg(long, hide = true, default_value_t = 1024, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub memory: u32,
+    /// For `edit`, `laptop` and `trips`: measure this afield program, such as an older release [default: this one]
+    #[arg(long, hide_short_help = true, value_name = "PATH")]
+    program: Option<PathBuf>,
     /// Print a JSON array
     #[arg(long)]
     pub json: bool,
@@ -254,7 +263,7 @@ pub enum Name {
     Trips,
     /// Changing a file and running pytest on a node 15 ms away, against rsync and ssh (only if named)
     Edit,
-    /// Typing during transfers, sleep and large data on a node behind Wi-Fi, against ssh (only if named)
+    /// Typing during transfers, sleep, large data and a day in a project on a node behind Wi-Fi, against ssh (only if named)
     Laptop,
     /// The agent's CPU time and memory with 20 and 200 nodes and 1,000 guests (only if named)
     Scale,
@@ -428,6 +437,18 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
         return Err(Failure::workload_command(
             "--delay applies only to the socket, message and file benchmarks, and starts its own nodes",
         ));
+    }
+
+    if let Some(program) = &options.program {
+        if !matches!(names[..], [Name::Edit | Name::Laptop | Name::Trips]) {
+            return Err(Failure::workload_command(
+                "--program applies only to `edit`, `laptop` and `trips`",
+            ));
+        }
+        let path = program.canonicalize();
+        let path =
+            path.map_err(|error| Failure::Other(format!("--program {}: {error}", program.display())))?;
+        PROGRAM.get_or_init(|| path);
     }
 
     let line = options.delay.map(|delay| LinkProfile {
@@ -625,7 +646,11 @@ fn run(
     })
 }
 
+/// Returns the afield program that is measured.
 fn own_program() -> Result<OsString, Failure> {
+    if let Some(program) = PROGRAM.get() {
+        return Ok(program.into());
+    }
     Ok(std::env::current_exe()
         .map_err(Failure::workload_command)?
         .into_os_string())

@@ -87,9 +87,9 @@ pub struct CapacityOptions {
     /// For `laptop` and the benchmarks of calls and processes: use --contain. For `capacity`: add such a build, with its outputs in a volume
     #[arg(long, hide_short_help = true)]
     pub contain: bool,
-    /// For `capacity`: the account that runs afield [default: the caller of sudo, or root]
+    /// For `capacity` and `laptop`: the account that runs afield [default: root; for `capacity`, the caller of sudo]
     #[arg(long, hide_short_help = true, value_name = "NAME")]
-    user: Option<String>,
+    pub user: Option<String>,
 }
 
 /// Whether the node can map users other than home's.

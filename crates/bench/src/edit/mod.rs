@@ -3,6 +3,8 @@
 //! Each way to run has its own copy of the project and its own `HOME`, so that none profits from another's caches. All
 //! get the same few environment variables, and the user's `CARGO_HOME`. afield's only options are those of `afield init`.
 
+pub mod recipe;
+
 use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,10 +15,11 @@ use afield_text::shell_word;
 use clap::ValueEnum;
 use serde::Serialize;
 
+use self::recipe::{Recipe, remote_command, variables};
 use crate::cluster::{self, Cluster, output_of};
 use crate::figure::{Figure, median};
 use crate::files::sshfs::Sshfs;
-use crate::spread::{FETCH_SOURCE, cache, name};
+use crate::spread::name;
 use crate::testbed::{run, run_on_terminal};
 use crate::trips::edit::{LINE, WARM_UP_RUNS, refuse_root};
 use crate::trips::{SETTLING_TIME, far_node};
@@ -39,30 +42,15 @@ pub enum Kind {
     Automake,
     /// semver
     Cargo,
+    /// python-dotenv, whose pytest suite takes a second
+    Dotenv,
+    /// strsim, whose `cargo test` takes a second
+    Strsim,
 }
 
 impl Kind {
-    fn step(self, step: &str) -> Command {
-        let mut command = Command::new("sh");
-        command.args(["-c", include_str!("projects.sh"), "sh", step, &name(self)]);
-        command
-    }
-
-    /// Returns the project's sources, which are downloaded once.
-    fn source(self) -> io::Result<PathBuf> {
-        let source = cache()?.join(format!("edit-{}", name(self)));
-        if !source.exists() {
-            eprintln!("afield: downloading {}", source.display());
-            let draft = tempfile::tempdir_in(cache()?)?;
-            run(
-                self.step("fetch")
-                    .env("FETCH_SOURCE", FETCH_SOURCE)
-                    .current_dir(&draft),
-                None,
-            )?;
-            fs::rename(draft.path().join("project"), &source)?;
-        }
-        Ok(source)
+    pub fn recipe(self) -> Recipe {
+        Recipe(name(self))
     }
 }
 
@@ -95,13 +83,12 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
     let named = options.projects.as_deref().filter(|named| !named.is_empty());
     let (mut rows, mut failures) = (Vec::new(), 0);
     for &project in named.unwrap_or(Kind::value_variants()) {
-        if named.is_none() && run(&mut project.step("probe"), None).is_err() {
-            eprintln!("afield: {} is left out: it is not installed", name(project));
+        if named.is_none() && !project.recipe().probe() {
             continue;
         }
 
         match (Copies {
-            project,
+            project: project.recipe(),
             far: &far,
             ssh: &ssh,
         })
@@ -145,7 +132,7 @@ fn format_row(project: Kind, runs: &[Vec<f64>], line: LinkProfile) -> String {
 
 /// One project's copies.
 struct Copies<'a> {
-    project: Kind,
+    project: Recipe,
     far: &'a Cluster,
     /// The command that uses the open connection.
     ssh: &'a str,
@@ -201,23 +188,11 @@ impl Copies<'_> {
     }
 
     fn home(&self, way: Way) -> PathBuf {
-        self.far.directory().join(format!("{:?}-{way:?}", self.project))
+        self.far.directory().join(format!("{}-{way:?}", self.project.0))
     }
 
     fn variables(&self, way: Way) -> Vec<(&'static str, OsString)> {
-        let usual = [("CARGO_HOME", ".cargo"), ("RUSTUP_HOME", ".rustup")].map(|(variable, name)| {
-            let default = env::home_dir().unwrap_or_default().join(name);
-            (variable, env::var_os(variable).unwrap_or(default.into()))
-        });
-        let own = [
-            ("HOME", self.home(way).into()),
-            ("XDG_CACHE_HOME", self.home(way).join(".cache").into()),
-            ("PATH", env::var_os("PATH").unwrap_or_default()),
-            ("SHELL", "/bin/sh".into()),
-            ("TERM", "xterm".into()),
-            ("LANG", "C.UTF-8".into()),
-        ];
-        usual.into_iter().chain(own).collect()
+        variables(&self.home(way), env::var_os("PATH").unwrap_or_default())
     }
 
     /// Returns a command that runs `script` at home, in the project.
@@ -241,20 +216,17 @@ impl Copies<'_> {
                 format!("exec setsid -c {afield} run --on {} {words}", cluster::NAME)
             }
             Way::Ssh => {
-                let (ssh, remote) = (self.ssh, shell_word(&self.home(way).join("remote")));
-                let variables = self.variables(way).into_iter();
-                let variables: String = variables
-                    .map(|(name, value)| format!("{name}={} ", shell_word(value.as_ref())))
-                    .collect();
+                let (ssh, remote) = (self.ssh, self.home(way).join("remote"));
                 format!(
-                    "rsync -a --exclude node_modules -e {} ./ far:{remote} && exec setsid -c {ssh} -t far {}",
+                    "rsync -a --exclude node_modules -e {} ./ far:{} && exec setsid -c {ssh} -t far {}",
                     quoted(ssh),
-                    quoted(&format!("cd {remote} && exec env -i {variables}{words}"))
+                    shell_word(&remote),
+                    quoted(&remote_command(&remote, &self.variables(way), words))
                 )
             }
         };
 
-        let seconds = run_on_terminal(&mut self.shell(way, &script));
+        let seconds = run_on_terminal(&mut self.shell(way, &script), None);
         Ok(1e9 * seconds.map_err(|error| Failure::Other(format!("{way:?} run of `{words}`: {error}")))?)
     }
 }

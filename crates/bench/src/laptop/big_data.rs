@@ -7,14 +7,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::process::Signal;
 
 use super::Figure;
 use super::setup::{Laptop, Network, SHARED, Tool, compare};
 use crate::cluster::output_of;
 use crate::delay::poll_until;
 use crate::figure::median;
-use crate::testbed::{run, wait_until};
+use crate::testbed::run;
 use crate::{Failure, repeat};
 
 const VOLUME: &str = "--node-volume volume";
@@ -134,14 +133,17 @@ fn time_in_volume(laptop: &Laptop, what: String, work: &str) -> Result<Vec<Figur
 
 pub fn unpack(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
     let count = laptop.scaled(FILES);
-    for number in 0..count {
-        let directory = laptop.work.join(format!("tree/{}", number / 50));
-        fs::create_dir_all(&directory)?;
-        fs::write(
-            directory.join(number.to_string()),
-            format!("{number:>9}\n").repeat(300),
-        )?;
-    }
+    laptop.as_user(|| {
+        for number in 0..count {
+            let directory = laptop.work.join(format!("tree/{}", number / 50));
+            fs::create_dir_all(&directory)?;
+            fs::write(
+                directory.join(number.to_string()),
+                format!("{number:>9}\n").repeat(300),
+            )?;
+        }
+        Ok(())
+    })?;
     laptop.run("tar cf input tree && rm -r tree")?;
     time_in_volume(laptop, format!("unpacking {count} files"), "tar xf ../input")
 }
@@ -215,22 +217,6 @@ pub fn download(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
     Ok(transfer_figures("downloading", bytes, costs))
 }
 
-/// Stops the agent, and afield's processes on the node.
-fn stop_both_sides(laptop: &Laptop) -> Result<(), Failure> {
-    laptop.testbed.cluster.ask(&["agent", "stop", "--force"])?;
-
-    let (node, cache) = (
-        &laptop.testbed.nodes[0],
-        fs::canonicalize(laptop.testbed.cluster.directory())?,
-    );
-    let is_afield =
-        |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| program.starts_with(&cache));
-    node.signal(Signal::TERM, is_afield)?;
-    Ok(wait_until("the node's daemon to exit", || {
-        Ok(!node.processes().any(is_afield))
-    })?)
-}
-
 pub fn model(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
     let bytes = laptop.scaled(MODEL_BYTES);
     laptop.create_random("model", bytes)?;
@@ -242,7 +228,7 @@ pub fn model(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
         laptop.set_network(Network::GIGABIT)?;
         run(&mut read()?, None)?;
 
-        stop_both_sides(laptop)?;
+        laptop.stop_both_sides()?;
         laptop.set_network(Network::WIFI)?;
         cost(laptop, read()?)
     })?;

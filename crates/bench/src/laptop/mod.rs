@@ -1,30 +1,45 @@
 //! `afield bench laptop`: daily work on a node that is reached by ssh over a slow link, against ssh over the same link.
 
 mod big_data;
+mod checkout;
+mod day;
 mod responsiveness;
 mod setup;
 mod shell;
 mod sleep;
+mod trees;
 
+use std::cell::RefCell;
 use std::io::{self, Write as _};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
+use self::day::Day;
 use self::setup::{Laptop, Network};
+use self::trees::Installer;
+use crate::edit::Kind;
 use crate::figure::median;
 use crate::spread::name;
+use crate::testbed::User;
 use crate::{Bench, Failure, repeat, sys};
+
+/// The default projects.
+const PROJECTS: [Kind; 2] = [Kind::Dotenv, Kind::Strsim];
 
 /// Options of `afield bench laptop`.
 #[derive(Debug, Args)]
 pub struct LaptopOptions {
-    /// For `laptop`: what to measure [default: all]
+    /// For `laptop`: what to measure [default: all but `break`]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     rows: Vec<Row>,
     /// For `laptop`: sizes and durations, in percent of the usual ones
     #[arg(long, hide_short_help = true, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     percent: u32,
+    /// For `laptop`: the length of the row `break`
+    #[arg(long, hide_short_help = true, default_value_t = 1200, value_name = "N")]
+    break_seconds: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
@@ -58,6 +73,34 @@ enum Row {
     Download,
     /// Reading 2 GB from home again, after both sides have restarted
     Model,
+    /// The very first run of a real project's tests, contained and on a terminal, against rsync and ssh
+    First,
+    /// Editing a file of that project and running its tests, repeatedly
+    Edit,
+    /// The same after a break, after which ssh needs a new login
+    Break,
+    /// The same after `afield agent stop`, and with a new login
+    Stop,
+    /// The first run in a new worktree of that project
+    Worktree,
+    /// The waits of `npm ci` from a warm cache
+    Npm,
+    /// The waits of `pnpm install` from a warm cache
+    Pnpm,
+    /// The waits of `uv sync` from a warm cache
+    Uv,
+    /// The waits and the agent's CPU time for `git status` of 2,000 and 20,000 files, cold and after a checkout
+    Status,
+}
+
+impl Row {
+    /// Returns whether the row is measured for each project.
+    fn has_project(self) -> bool {
+        matches!(
+            self,
+            Self::First | Self::Edit | Self::Break | Self::Stop | Self::Worktree
+        )
+    }
 }
 
 /// One line of the table.
@@ -66,7 +109,8 @@ struct Figure {
     what: String,
     unit: &'static str,
     afield: f64,
-    ssh: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ssh: Option<f64>,
 }
 
 impl Figure {
@@ -75,7 +119,17 @@ impl Figure {
             what: what.into(),
             unit,
             afield,
-            ssh,
+            ssh: Some(ssh),
+        }
+    }
+
+    /// Creates a figure that ssh has no counterpart of.
+    fn alone(what: impl Into<String>, unit: &'static str, afield: f64) -> Self {
+        Self {
+            what: what.into(),
+            unit,
+            afield,
+            ssh: None,
         }
     }
 }
@@ -87,72 +141,150 @@ struct Line {
     figure: Figure,
 }
 
-fn measure(laptop: &Laptop, row: Row) -> Result<Vec<Figure>, Failure> {
+/// Measures a row once. Those that [have a project](Row::has_project) need its `day`.
+fn measure(
+    laptop: &Laptop,
+    row: Row,
+    day: Option<&mut Day<'_>>,
+    options: &LaptopOptions,
+) -> Result<Vec<Figure>, Failure> {
     use responsiveness::Load::{Pipe, Read, Write};
 
-    let network = match row {
-        Row::Gigabit => Network::GIGABIT,
-        Row::Lossy => Network::LOSSY,
-        _ => Network::WIFI,
-    };
-    laptop.set_network(network)?;
+    let on = |network| laptop.set_network(network).map(|()| laptop);
+    let loaded = |network, loads| responsiveness::loaded(on(network)?, network, loads);
+    let wifi = || on(Network::WIFI);
+    let day = day.ok_or_else(|| Failure::workload_command("this row needs a project"));
 
     match row {
-        Row::Idle => responsiveness::idle(laptop),
-        Row::Read => responsiveness::loaded(laptop, network, &[Read]),
-        Row::Write => responsiveness::loaded(laptop, network, &[Write]),
-        Row::Pipe => responsiveness::loaded(laptop, network, &[Pipe]),
-        Row::Start => responsiveness::start_and_interrupt(laptop),
-        Row::Fair => responsiveness::fairness(laptop),
-        Row::Gigabit | Row::Lossy => responsiveness::loaded(laptop, network, &[Read, Write]),
-        Row::Sleep => sleep::steps(laptop),
-        Row::Cargo => big_data::cargo(laptop),
-        Row::Unpack => big_data::unpack(laptop),
-        Row::Sqlite => big_data::sqlite(laptop),
-        Row::Download => big_data::download(laptop),
-        Row::Model => big_data::model(laptop),
+        Row::Idle => responsiveness::idle(wifi()?),
+        Row::Read => loaded(Network::WIFI, &[Read][..]),
+        Row::Write => loaded(Network::WIFI, &[Write]),
+        Row::Pipe => loaded(Network::WIFI, &[Pipe]),
+        Row::Start => responsiveness::start_and_interrupt(wifi()?),
+        Row::Fair => responsiveness::fairness(wifi()?),
+        Row::Gigabit => loaded(Network::GIGABIT, &[Read, Write]),
+        Row::Lossy => loaded(Network::LOSSY, &[Read, Write]),
+        Row::Sleep => sleep::steps(wifi()?),
+        Row::Cargo => big_data::cargo(wifi()?),
+        Row::Unpack => big_data::unpack(wifi()?),
+        Row::Sqlite => big_data::sqlite(wifi()?),
+        Row::Download => big_data::download(wifi()?),
+        Row::Model => big_data::model(wifi()?),
+        Row::First => day?.first(),
+        Row::Edit => day?.repeated(),
+        Row::Break => day?.after_break(Duration::from_secs(options.break_seconds.into())),
+        Row::Stop => day?.after_stop(),
+        Row::Worktree => day?.in_worktree(),
+        Row::Npm => trees::install(laptop, Installer::Npm),
+        Row::Pnpm => trees::install(laptop, Installer::Pnpm),
+        Row::Uv => trees::install(laptop, Installer::Uv),
+        Row::Status => trees::status(laptop),
+    }
+}
+
+/// The lines that have been printed so far.
+struct Table<'a> {
+    options: &'a Bench,
+    lines: Vec<Line>,
+    failures: u32,
+}
+
+impl Table<'_> {
+    /// Prints the medians of a row's runs. A row that fails does not end the benchmark.
+    fn add(&mut self, row: Row, measure: impl Fn() -> Result<Vec<Figure>, Failure>) -> Result<(), Failure> {
+        let runs = match repeat(self.options.runs, measure) {
+            Ok(runs) => runs,
+            Err(error) => return self.fail(&name(row), error),
+        };
+
+        for (index, Figure { what, unit, ssh, .. }) in runs[0].iter().enumerate() {
+            let all = || runs.iter().filter_map(|run| run.get(index));
+            let afield = median(all().map(|figure| figure.afield).collect());
+            let ssh = ssh.map(|_| median(all().filter_map(|figure| figure.ssh).collect()));
+            let show =
+                |value: Option<f64>, digits| value.map_or("-".into(), |value| format!("{value:.digits$}"));
+            self.options.print_row(&format!(
+                "{:<9}{what:<39} {afield:>9.1} {:>9} {:>7}  {unit}",
+                name(row),
+                show(ssh, 1_usize),
+                show(ssh.filter(|ssh| *ssh > 0.0).map(|ssh| afield / ssh), 2),
+            ))?;
+
+            let figure = Figure {
+                what: what.clone(),
+                unit,
+                afield,
+                ssh,
+            };
+            self.lines.push(Line { row, figure });
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, what: &str, error: Failure) -> Result<(), Failure> {
+        if sys::termination_requested() {
+            return Err(error);
+        }
+        eprintln!("afield: {what}: {error}");
+        self.failures += 1;
+        Ok(())
     }
 }
 
 /// Measures the selected rows, and prints a table or JSON.
 pub fn bench(options: &Bench) -> Result<(), Failure> {
-    let laptop = Laptop::start(options.laptop.percent, options.capacity.contain)?;
+    let user = options.capacity.user.as_deref().map_or(Ok(None), User::named)?;
+    let laptop = Laptop::start(options.laptop.percent, options.capacity.contain, user)?;
     let rows = match &options.laptop.rows[..] {
-        [] => Row::value_variants(),
-        named => named,
+        [] => Vec::from_iter(
+            Row::value_variants()
+                .iter()
+                .copied()
+                .filter(|row| *row != Row::Break),
+        ),
+        named => named.to_vec(),
     };
-    options.print_row(&format!("{:<48} {:>9} {:>9}", "", "afield", "ssh"))?;
+    let (of_projects, others): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| row.has_project());
+    let projects = match options.projects.as_deref() {
+        _ if of_projects.is_empty() => &[],
+        None => &PROJECTS[..],
+        Some([]) => Kind::value_variants(),
+        Some(named) => named,
+    };
+    options.print_row(&format!("{:<48} {:>9} {:>9} {:>7}", "", "afield", "ssh", "ratio"))?;
 
-    let (mut lines, mut failures) = (Vec::new(), 0);
-    for &row in rows {
-        let runs = match repeat(options.runs, || measure(&laptop, row)) {
-            Ok(runs) => runs,
-            Err(error) if sys::termination_requested() => return Err(error),
+    let mut table = Table {
+        options,
+        lines: Vec::new(),
+        failures: 0,
+    };
+    for row in others {
+        table.add(row, || measure(&laptop, row, None, &options.laptop))?;
+    }
+
+    // A project's rows follow each other, so that they share its runs for warming up.
+    for recipe in projects.iter().map(|project| project.recipe()) {
+        if !laptop.as_user(|| Ok(recipe.probe()))? {
+            continue;
+        }
+        let day = match Day::new(&laptop, recipe.clone()) {
+            Ok(day) => RefCell::new(day),
             Err(error) => {
-                eprintln!("afield: {}: {error}", name(row));
-                failures += 1;
+                table.fail(&recipe.0, error)?;
                 continue;
             }
         };
-
-        for (index, Figure { what, unit, .. }) in runs[0].iter().enumerate() {
-            let of = |value: fn(&Figure) -> f64| median(runs.iter().map(|run| value(&run[index])).collect());
-            let (afield, ssh) = (of(|figure| figure.afield), of(|figure| figure.ssh));
-            options.print_row(&format!(
-                "{:<9}{what:<39} {afield:>9.1} {ssh:>9.1} {unit}",
-                name(row)
-            ))?;
-            lines.push(Line {
-                row,
-                figure: Figure::new(what, unit, [afield, ssh]),
-            });
+        for &row in &of_projects {
+            table.add(row, || {
+                measure(&laptop, row, Some(&mut day.borrow_mut()), &options.laptop)
+            })?;
         }
     }
 
     if options.json {
-        writeln!(io::stdout(), "{:#}", serde_json::json!(lines))?;
+        writeln!(io::stdout(), "{:#}", serde_json::json!(table.lines))?;
     }
-    match failures {
+    match table.failures {
         0 => Ok(()),
         count => Err(Failure::Other(format!("{count} of the rows failed"))),
     }

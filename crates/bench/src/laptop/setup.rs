@@ -1,5 +1,6 @@
 //! The simulated laptop, its node, and the two ways to run a command there.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::num::NonZeroU64;
@@ -8,9 +9,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 use crate::cluster::Program;
 use crate::spread::peers::start_sshd;
-use crate::testbed::{Capacity, Conditions, Machine, Testbed, run};
+use crate::testbed::{Accounts, Capacity, Conditions, Machine, Testbed, User, run, wait_until};
 use crate::{Failure, LinkProfile, own_program};
 
 /// Makes afield, rsync and the benchmark use only the simulated node's configuration. Its directory is first in `PATH`.
@@ -88,16 +91,23 @@ pub struct Laptop {
 }
 
 impl Laptop {
-    pub fn start(percent: u32, is_contained: bool) -> Result<Self, Failure> {
+    pub fn start(percent: u32, is_contained: bool, user: Option<User>) -> Result<Self, Failure> {
         let capacity = Capacity {
             quota: None,
             ..Capacity::anywhere(1.0)?
         };
-        let testbed = Testbed::start(&[capacity.clone(), capacity], true)?;
-        let (sshd, top) = (start_sshd(&testbed)?, testbed.cluster.directory());
+        let accounts = Accounts {
+            home: user,
+            node: user,
+            ..Accounts::default()
+        };
+        let testbed = Testbed::start_as(accounts, &[capacity.clone(), capacity], true)?;
+        let top = testbed.cluster.directory();
+        user.map_or(Ok(()), |user| user.give(top))?;
+        let sshd = start_sshd(&testbed)?;
 
         for directory in ["bin", "work", "copy"] {
-            fs::create_dir(top.join(directory))?;
+            User::act(user, || fs::create_dir(top.join(directory)))?;
         }
         fs::write(top.join("bin/ssh"), SSH)?;
         fs::set_permissions(top.join("bin/ssh"), fs::Permissions::from_mode(0o755))?;
@@ -119,13 +129,23 @@ impl Laptop {
             is_contained,
             _sshd: sshd,
         };
-        // The first job copies afield to the node.
-        laptop.prepare(&mut laptop.on_node(
-            Tool::Afield,
-            "",
-            "bash -c 'cat /dev/null; dd --version; env true'",
-        )?)?;
-        Ok(laptop)
+        laptop.install_afield().map(|()| laptop)
+    }
+
+    /// Runs a first job, which copies afield to the node.
+    fn install_afield(&self) -> Result<(), Failure> {
+        let script = "bash -c 'cat /dev/null; dd --version; env true'";
+        self.prepare(&mut self.on_node(Tool::Afield, "", script)?)
+    }
+
+    /// Returns the account on both machines. `None` is root.
+    pub fn user(&self) -> Option<User> {
+        self.testbed.cluster.accounts.home
+    }
+
+    /// Calls `work` under that account, outside the simulated machines.
+    pub fn as_user<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        User::act(self.user(), work)
     }
 
     /// Applies `--percent` to a size or duration.
@@ -135,13 +155,47 @@ impl Laptop {
 
     /// Changes the link, and reconnects, because TCP would take a while to forget the previous one.
     pub fn set_network(&self, network: Network) -> Result<(), Failure> {
-        self.testbed.set_conditions(Conditions::default())?;
-        self.run(&format!(
-            "\"$AFIELD\" agent stop --force; ssh {SHARED} -O exit box; true"
-        ))?;
-
-        self.testbed.set_conditions(network.conditions())?;
+        self.disconnect(network)?;
         compare(|tool| Ok([run(&mut self.on_node(tool, "", "true")?, None)?])).map(drop)
+    }
+
+    /// Stops the agent, closes ssh's connection, and changes the link.
+    pub fn disconnect(&self, network: Network) -> Result<(), Failure> {
+        self.testbed.set_conditions(Conditions::default())?;
+        self.testbed.cluster.ask(&["agent", "stop", "--force"])?;
+        self.log_out()?;
+        Ok(self.testbed.set_conditions(network.conditions())?)
+    }
+
+    /// Closes ssh's connection, if it is open.
+    pub fn log_out(&self) -> Result<(), Failure> {
+        self.run(&format!("[ ! -e ../master ] || ssh {SHARED} -O exit box"))?;
+        Ok(wait_until("ssh to close its connection", || {
+            Ok(!self.work.join("../master").try_exists()?)
+        })?)
+    }
+
+    /// Stops the agent, and afield's processes on the node.
+    pub fn stop_both_sides(&self) -> Result<(), Failure> {
+        self.testbed.cluster.ask(&["agent", "stop", "--force"])?;
+
+        let (node, cache) = (
+            &self.testbed.nodes[0],
+            fs::canonicalize(self.testbed.cluster.directory())?,
+        );
+        let is_afield =
+            |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| program.starts_with(&cache));
+        node.signal(Signal::TERM, is_afield)?;
+        Ok(wait_until("the node's daemon to exit", || {
+            Ok(!node.processes().any(is_afield))
+        })?)
+    }
+
+    /// Makes the node one that has just been added: both sides forget what they have cached.
+    pub fn reset_node(&self) -> Result<(), Failure> {
+        self.stop_both_sides()?;
+        self.run("cd .. && rm -rf .cache copy/.cache home/.cache home/cache home/asked")?;
+        self.install_afield()
     }
 
     /// Runs a command that is not measured, and leaves the link unlimited.
@@ -153,21 +207,38 @@ impl Laptop {
 
     /// Returns a command that runs `script` at home.
     pub fn at_home(&self, script: &str) -> Result<Command, Failure> {
-        let (mut command, top) = (self.testbed.home.command("sh")?, self.testbed.cluster.directory());
-        let mut path = top.join("bin:").into_os_string();
-        path.extend(std::env::var_os("PATH"));
+        let mut command = self.machine_shell(script)?;
+        self.enter(&mut command)?;
+        // A login by ssh has no locale either.
+        command.current_dir(&self.work).env("LC_ALL", "C");
+        Ok(command)
+    }
 
-        self.testbed.cluster.enter(&mut command);
+    /// Like [`at_home`](Self::at_home), but with the benchmark's own environment and directory.
+    pub fn machine_shell(&self, script: &str) -> io::Result<Command> {
+        let mut command = self.testbed.home.command_as(self.user(), "sh")?;
+        command.args(["-c", script, "sh"]);
+        Ok(command)
+    }
+
+    /// Sets the variables with which a script at home reaches the node.
+    pub fn enter(&self, command: &mut Command) -> Result<(), Failure> {
+        self.testbed.cluster.enter(command);
         command
-            .args(["-c", script, "sh"])
-            .current_dir(&self.work)
-            // A login by ssh has no locale either.
-            .env("LC_ALL", "C")
-            .env("PATH", path)
+            .env("PATH", self.search_path())
             .env("AFIELD", own_program()?)
             .env("MODE", if self.is_contained { "--contain" } else { "--stay" })
-            .env("XDG_STATE_HOME", top.join("home/state"));
-        Ok(command)
+            .env(
+                "XDG_STATE_HOME",
+                self.testbed.cluster.directory().join("home/state"),
+            );
+        Ok(())
+    }
+
+    pub fn search_path(&self) -> OsString {
+        let mut path = self.testbed.cluster.directory().join("bin:").into_os_string();
+        path.extend(std::env::var_os("PATH"));
+        path
     }
 
     /// Runs `script` at home, and returns its time in seconds.

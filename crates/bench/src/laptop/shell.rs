@@ -24,7 +24,7 @@ pub struct Shell {
 impl Shell {
     /// With ssh, the shell has a connection of its own.
     pub fn open(laptop: &Laptop, tool: Tool) -> Result<Self, Failure> {
-        let [terminal, peer] = open_terminal()?;
+        let [terminal, peer] = laptop.as_user(open_terminal)?;
         let prefix = match tool {
             Tool::Afield => format!("{} --quiet", tool.prefix()),
             Tool::Ssh => "ssh -t box".to_owned(),

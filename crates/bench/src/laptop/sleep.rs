@@ -38,7 +38,7 @@ pub fn steps(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
     let times = |index: usize| {
         fs::read_to_string(&logs[index]).map(|text| Vec::from_iter(text.lines().flat_map(str::parse::<f64>)))
     };
-    logs.iter().try_for_each(|log| fs::write(log, ""))?;
+    laptop.as_user(|| logs.iter().try_for_each(|log| fs::write(log, "")))?;
     fs::write(laptop.work.join("../steps.py"), JOB)?;
 
     let count = seconds as usize + 4 * MARGIN;

@@ -14,6 +14,13 @@ END
 mount -t tmpfs tmpfs /run
 mkdir -m 755 /run/sshd
 mkdir -m 700 /run/user
+chown --reference=. key /run/user
+# As on a real node, the account has its own copy of the Rust toolchains.
+toolchains=${RUSTUP_HOME:-${HOME-}/.rustup}
+if [ -d "$toolchains" ]; then
+    mkdir -p .rustup
+    mount --bind -o ro "$toolchains" .rustup
+fi
 # Another HOME keeps the user's shell profile out of the measurement.
 exec "$(PATH=$PATH:/usr/sbin command -v sshd)" -D -E sshd.log -f /dev/null -h "$PWD/key" -o "ListenAddress $1" \
     -o "AuthorizedKeysFile $PWD/key.pub" -o "AuthenticationMethods publickey" -o "StrictModes no" \

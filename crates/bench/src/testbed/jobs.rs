@@ -13,6 +13,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
+use super::User;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time limit for a command whose duration is unknown.
@@ -55,9 +57,9 @@ pub fn run(command: &mut Command, limit: Option<Duration>) -> io::Result<f64> {
     run_with_output(command, limit, [reader.into(), writer.into()])
 }
 
-/// Like [`run`], with a new terminal as the standard streams. The command must itself make it its controlling terminal.
-pub fn run_on_terminal(command: &mut Command) -> io::Result<f64> {
-    let [terminal, peer] = open_terminal()?;
+/// Like [`run`], with a new terminal of `user` as the standard streams. The command must itself make it its controlling terminal.
+pub fn run_on_terminal(command: &mut Command, user: Option<User>) -> io::Result<f64> {
+    let [terminal, peer] = User::act(user, open_terminal)?;
     run_with_output(command.stdin(peer.try_clone()?), None, [terminal, peer])
 }
 

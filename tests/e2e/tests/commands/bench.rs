@@ -117,6 +117,70 @@ fn laptop() {
     }
 }
 
+/// A small project stands in for the download, and the measured program records its commands.
+#[test]
+#[ignore = "long run"]
+fn a_day_on_the_laptop() {
+    require(&[
+        "ip",
+        "ssh",
+        "ssh-keygen",
+        "sshd",
+        "bash",
+        "rsync",
+        "git",
+        "cmake",
+        "ninja",
+    ]);
+    let arena = Arena::new(Mode::EMBEDDED_ROOT);
+    arena.prepare(
+        r#"cat > measured <<'END'
+#!/bin/sh
+echo "$1" >> "$0.log"
+exec "$0.real" "$@"
+END
+        chmod +x measured; mkdir -p afield/bench/edit-ninja; cd afield/bench/edit-ninja; echo > cJSON_Utils.c
+        printf '%s\n' 'project(a NONE)' 'enable_testing()' 'add_test(edited test -s ../cJSON_Utils.c)' > CMakeLists.txt"#,
+    );
+    std::os::unix::fs::symlink(arena.bin().join("afield"), arena.work().join("measured.real"))
+        .expect("a link");
+
+    let rows = ["status", "first", "edit", "break", "stop", "worktree"];
+    let mut job = arena.afield(&["bench", "laptop", "--json", "--percent=1", "--break-seconds=1"]);
+    let selection = [
+        "--program=measured",
+        "--projects=ninja",
+        "--rows",
+        &rows.join(","),
+    ];
+    job.arguments.extend(selection.map(Into::into));
+    job.environment
+        .push(("XDG_CACHE_HOME".into(), arena.work().into()));
+    job.timeout = Duration::from_secs(300);
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let figures: Vec<Value> = serde_json::from_slice(&outcome.stdout).expect("JSON");
+    let value = |row: &str, unit: &str, tool: &str| {
+        let found = figures
+            .iter()
+            .find(|figure| figure["row"] == row && figure["unit"] == unit);
+        found.and_then(|figure| figure[tool].as_f64())
+    };
+    for row in rows {
+        assert!(value(row, "ms", "afield") > Some(0.0), "{row}: {figures:#?}");
+        assert_eq!(value(row, "ms", "ssh").is_some(), row != "status", "{row}");
+    }
+    for (unit, tool) in [("waits", "afield"), ("kB", "afield"), ("kB", "ssh")] {
+        assert!(
+            value("first", unit, tool) > value("edit", unit, tool),
+            "{figures:#?}"
+        );
+    }
+    let commands = arena.output("sort -u measured.log");
+    assert!(commands.contains("init\nkey\nnode\nrun\n"), "{commands}");
+}
+
 /// The benchmark waits for a workload that is stopped, and gets its signal repeatedly.
 #[test]
 fn a_signal_leaves_no_processes_or_files() {
