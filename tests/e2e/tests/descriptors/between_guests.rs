@@ -7,6 +7,7 @@ use afield_e2e::{Arena, Case, Mode, cases, check_with, modes, script};
 
 cases! {
     memory_operations: with_memory(Case::guest("python3 memory.py operations"));
+    memory_stored_at_home: with_memory(Case::home("AFIELD_FILES_SHORTCUTS_OFF=retained-files $AF python3 memory.py operations"));
     memory_exhausted [long]: with_memory(Case::home(script!("between_guests/full.sh"))).tools(&["unshare"]);
     memory_passed_to_a_guest [long]: passing("$AF", "descriptor");
     memory_passed_home: passing("", "descriptor");

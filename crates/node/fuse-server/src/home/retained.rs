@@ -266,15 +266,16 @@ impl RetainedFiles {
         let mut state = self.state.lock();
         let inode = header.inode;
         let awaited = match Opcode::from_wire(header.opcode)? {
-            _ if state.is_disabled => return None,
             // The reply to a deferred request comes too late to act on.
+            Opcode::Unlink if is_deferred(header) => return None,
+            // Home may offer the file even if none is wanted, and the kernel rejects a reply that contains the offer.
+            Opcode::Unlink => Awaited::Unlink,
+            _ if state.is_disabled => return None,
             Opcode::Create if is_deferred(header) => {
                 state.blank.insert(assigned_id(header), 0);
                 return None;
             }
-            Opcode::Unlink if is_deferred(header) => return None,
             Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
-            Opcode::Unlink => Awaited::Unlink,
             _ if !state.files.contains_key(&inode) && !state.blank.contains_key(&inode) => return None,
             Opcode::Open if OpenRequest::read_from_prefix(body).ok()?.0.flags & libc::O_TRUNC as u32 != 0 => {
                 Awaited::Truncate(inode, 0)
