@@ -177,12 +177,7 @@ impl SimulatedAgent {
             .as_ref()
             .map_or(String::new(), |failure| format!(": {failure}"));
 
-        let mut batches = Vec::new();
-        let Ok(()) = self
-            .prefetcher
-            .prefetch_spent_directory(&executed.request, collect(&mut batches));
         self.queued.extend(executed.reply.is_some().then_some(executed));
-        self.send_batches(batches, history.now);
         Some(format!("executes {text} in order"))
     }
 

@@ -110,8 +110,6 @@ shortcuts! {
     Symlinks "prefetch-symlinks",
     /// Home sends the listing of a directory in which a guest looks a name up.
     Listings "prefetch-listings",
-    /// Home sends the listing of a directory that a guest has made.
-    NewDirectories "prefetch-new-directories",
     /// Home repeats a query for the other files of a directory.
     Siblings "prefetch-siblings",
     /// Home answers the queries that guests make for every file.
@@ -133,7 +131,7 @@ shortcuts! {
 }
 
 /// Shortcuts of earlier releases, which settings may still name.
-const REMOVED: [&str; 2] = ["dated-changes", "lock-leases"];
+const REMOVED: [&str; 3] = ["dated-changes", "lock-leases", "prefetch-new-directories"];
 
 impl Shortcut {
     /// Returns the shortcut that the ID of a [`Prefetch`](crate::frame::Kind::Prefetch) frame stands for.
@@ -200,7 +198,10 @@ mod tests {
             assert_eq!(Shortcut::from_id(shortcut as u64), Some(shortcut));
         }
         assert_eq!("".parse(), Ok(Shortcuts::NONE));
-        assert_eq!("dated-changes,lock-leases".parse(), Ok(Shortcuts::NONE));
+        assert_eq!(
+            "dated-changes,lock-leases,prefetch-new-directories".parse(),
+            Ok(Shortcuts::NONE)
+        );
         assert!("contents,fast".parse::<Shortcuts>().is_err());
     }
 }

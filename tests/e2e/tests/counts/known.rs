@@ -170,26 +170,6 @@ fn changed_directories(arena: &Arena) {
     );
 }
 
-#[test]
-fn the_stat_of_a_new_directory_brings_its_listing() {
-    require(&["python3"]);
-
-    let mut arena = Arena::undisturbed(Mode::TCP);
-    arena.start_node();
-    // Without a delay, home's confirmation of the `unlink` may come first and answer the `stat`.
-    arena.start_delay(Duration::from_millis(10));
-
-    let script = "import os
-for name in map(str, range(40)):
-    os.mkdir(name); os.close(os.open(name + '/a', os.O_WRONLY | os.O_CREAT | os.O_TRUNC)); os.unlink(name + '/a')
-    os.lstat(name); assert os.listdir(name) == []; os.rmdir(name)";
-    arena.prepare("ln -s /usr/bin/python3 rustc");
-    let causes = explain(&arena, &["./rustc", "-Sc", script]);
-    let listed = causes["miss"]["operations"]["opendir"]["trips"].as_u64();
-    assert!(listed.unwrap_or(0) < 20, "{causes:#}");
-    arena.expect_clean();
-}
-
 /// Home cannot rule out that another user's new file is being written through a mapping.
 fn foreign_file(arena: &Arena) {
     std::fs::write(arena.work().join("data"), vec![7; 3 << 20]).expect("root may");

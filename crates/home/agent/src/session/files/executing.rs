@@ -73,7 +73,7 @@ impl FileRequests {
             let asker = requester_pid(&frame.payload);
             self.finish(frame.id, asker, outcome, validity, &mut reply)?;
         }
-        self.prefetch.after_ordered_request(&frame.payload)
+        Ok(())
     }
 
     /// Executes and answers a FUSE request from the node, while another thread reads the node's next frames.

@@ -61,12 +61,6 @@ impl Prefetch {
             .before_reply((asking.as_ref(), program.as_ref()), request, reply, send)?)
     }
 
-    /// Like [`Self::for_request`] for a request that home executes in order. Called after home has replied.
-    pub(super) fn after_ordered_request(&self, request: &[u8]) -> Result<(), SessionError> {
-        let send = |answers: PrefetchBatch| self.send_batch(&answers);
-        Ok(self.prefetcher.prefetch_spent_directory(request, send)?)
-    }
-
     /// Prefetches the files that a node needs to start a job's program. Returns a tracker initialized with that
     /// program's path.
     pub(crate) fn for_spawn(&self, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {

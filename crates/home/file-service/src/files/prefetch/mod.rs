@@ -23,7 +23,6 @@
 //! * Making the same query, such as `getxattr`, on several files in a directory prefetches it for the other
 //!   files there that the node knows.
 //! * Opening a directory's files in order prefetches the next files and their contents.
-//! * Examining a directory that a guest has just made prefetches its listing, with which its removal begins.
 //! * Touching a package prefetches its small files.
 //! * Walking a tree prefetches the listings of the next directories.
 //!
@@ -49,7 +48,6 @@ mod walk;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::io;
-use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -74,7 +72,7 @@ use super::decode::RequestCursor;
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
-use round::{ATTRIBUTES_MAX, Round};
+use round::Round;
 pub use traces::Program;
 use traces::{TraceEntry, TracedOperation, Traces};
 
@@ -91,9 +89,6 @@ const RECENT_MAX: usize = 1 << 14;
 
 /// Number of directory entries whose attributes cost about as much as a round trip.
 const ENTRIES_PER_MISS: usize = 64;
-
-/// Maximum number of entries, with `.` and `..`, of a new directory that is taken for a temporary one.
-const SPENT_ENTRIES_MAX: usize = 8;
 
 /// Maximum size of the prefetcher's map from files to the programs that opened them. Each connection to a
 /// node has its own map.
@@ -190,10 +185,6 @@ pub struct Prefetcher {
     replays: Mutex<HashMap<Program, replay::Replay>>,
     /// Maps a directory's inode ID to the time at which home prefetched its listing to the node.
     listed: Mutex<HashMap<u64, Instant>>,
-    /// The directories that guests have made, with the time.
-    made: Mutex<HashMap<u64, Instant>>,
-    /// Those of them that were listed because they seemed to have served their purpose.
-    spent: Mutex<HashMap<u64, Instant>>,
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
     packages: Mutex<packages::Packages>,
@@ -241,8 +232,6 @@ impl Prefetcher {
             shared_programs: Mutex::default(),
             replays: Mutex::default(),
             listed: Mutex::default(),
-            made: Mutex::default(),
-            spent: Mutex::default(),
             habit_misses: Default::default(),
             packages: Mutex::default(),
             edits: Mutex::default(),
@@ -495,9 +484,6 @@ impl Prefetcher {
             return Ok(());
         };
         let opcode = Opcode::from_wire(header.opcode);
-        if matches!(opcode, Some(Opcode::GetAttributes | Opcode::Statx)) && self.is_new(header.inode) {
-            return self.prefetch_new_directory(header.inode, 0..=ATTRIBUTES_MAX, send);
-        }
         if self.is_off()
             || !matches!(
                 opcode,
@@ -526,9 +512,6 @@ impl Prefetcher {
             round.finish(&mut send)?;
         }
 
-        if opcode == Some(Opcode::MakeDirectory) {
-            is_due(&self.made, found);
-        }
         // A new directory is empty, as the reply already states.
         let found = if opcode == Some(Opcode::Lookup) { found } else { 0 };
         let is_directory = |inode| {
@@ -573,65 +556,6 @@ impl Prefetcher {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Prefetches the listing of a small new directory once a guest has moved a file out of it, or has opened one
-    /// again. Such a directory is usually temporary, and removing it begins with a listing.
-    ///
-    /// Call after replying, since the node rejects a listing that precedes the confirmation of its change.
-    ///
-    /// # Errors
-    ///
-    /// Propagates errors from `send`.
-    pub fn prefetch_spent_directory<E>(
-        &self,
-        request: &[u8],
-        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let Ok((request, _)) = RequestHeader::read_from_prefix(request) else {
-            return Ok(());
-        };
-        let directory = match Opcode::from_wire(request.opcode) {
-            Some(Opcode::Rename | Opcode::Rename2) => Some(request.inode),
-            Some(Opcode::Open) => self
-                .files
-                .tree
-                .inodes
-                .get(request.inode)
-                .ok()
-                .and_then(|file| file.parent()),
-            _ => None,
-        };
-        match directory.filter(|&directory| self.is_new(directory) && is_due(&self.spent, directory)) {
-            Some(directory) => self.prefetch_new_directory(directory, 1..=SPENT_ENTRIES_MAX, send),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns whether a guest has just made `directory`.
-    fn is_new(&self, directory: u64) -> bool {
-        let made = self.made.lock().get(&directory).copied();
-        made.is_some_and(|when| when.elapsed() < REPEAT_INTERVAL)
-    }
-
-    /// Sends what a guest needs to list a new directory, if the number of its entries is within `counts`.
-    fn prefetch_new_directory<E>(
-        &self,
-        directory: u64,
-        counts: RangeInclusive<usize>,
-        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let Some(mut round) =
-            Round::new(self, Shortcut::NewDirectories).filter(|_| !self.files.cache.guests_watch(READING))
-        else {
-            return Ok(());
-        };
-        if round.list_within(directory, counts)
-            && let Some(handle) = round.open(directory, Opcode::OpenDirectory, false)
-        {
-            round.suspend(handle, directory);
-        }
-        round.finish(send)
     }
 
     /// Prefetches the lookup of each component of `path`, a new job's working directory, and passes the
