@@ -9,8 +9,8 @@ use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::columns::{self, Store};
-use crate::{installs, lockers};
 use crate::protocols::Protocol;
+use crate::{installs, lockers};
 
 pub const NODES: usize = 2;
 pub const GUESTS: usize = 3;
@@ -228,7 +228,7 @@ impl Plan {
                             | Shortcut::Edits
                             | Shortcut::LinkSources
                             | Shortcut::Removals
-| Shortcut::FreeSpace
+                            | Shortcut::FreeSpace
                     ) && random.u8(..10) < share_off
                 })
                 .collect(),

@@ -61,10 +61,9 @@ impl Prefetch {
             .before_reply((asking.as_ref(), program.as_ref()), request, reply, send)?)
     }
 
-    /// Like [`Self::for_request`] for a request that home executes in order. Called after home has replied.
-    pub(super) fn after_ordered_request(&self, request: &[u8]) -> Result<(), SessionError> {
-        let send = |answers: PrefetchBatch| self.send_batch(&answers);
-        Ok(self.prefetcher.prefetch_spent_directory(request, send)?)
+    /// Records a request that home has executed in order.
+    pub(super) fn note_ordered_request(&self, request: &[u8]) {
+        self.prefetcher.note_removal(request);
     }
 
     /// Prefetches the files that a node needs to start a job's program. Returns a tracker initialized with that

@@ -52,7 +52,10 @@ impl Removals {
 
 impl Prefetcher {
     /// Records a request if it is an `rmdir` by a job with own trees.
-    pub(super) fn note_removal(&self, request: &RequestHeader) {
+    pub fn note_removal(&self, request: &[u8]) {
+        let Ok((request, _)) = RequestHeader::read_from_prefix(request) else {
+            return;
+        };
         if request.opcode == Opcode::RemoveDirectory as u32 && request.padding & HOLDS != 0 {
             let mut removals = self.removals.lock();
             if !removals.is_active() {
@@ -65,10 +68,10 @@ impl Prefetcher {
     /// If `request` has waited because its job did not hold a directory that it is removing, passes further ones to `send`.
     pub(super) fn prefetch_removal<E>(
         &self,
-        request: &[u8],
+        bytes: &[u8],
         mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Ok((request, _)) = RequestHeader::read_from_prefix(request) else {
+        let Ok((request, _)) = RequestHeader::read_from_prefix(bytes) else {
             return Ok(());
         };
         let is_miss = match Opcode::from_wire(request.opcode) {
@@ -83,7 +86,7 @@ impl Prefetcher {
             return Ok(());
         }
 
-        self.note_removal(&request);
+        self.note_removal(bytes);
         let mut left = self.removals.lock().miss();
         let Some(mut round) = Round::new(self, Shortcut::Removals) else {
             return Ok(());
