@@ -216,6 +216,14 @@ impl Node for StubPeer {
         Ok(())
     }
 
+    fn replace_volumes(
+        &self,
+        _: Vec<afield_link::resources::NodeDirectory>,
+        answer: Answer<bool>,
+    ) -> Result<(), ()> {
+        answer.send(&true).map_err(|_| ())
+    }
+
     fn renew_loan(&self, answer: Answer<bool>) -> Result<(), ()> {
         answer.send(&true).map_err(|_| ())
     }

@@ -17,6 +17,7 @@ pub mod volumes;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use afield_link::resources::NodeDirectory;
 use serde::{Deserialize, Serialize};
 
 pub use denial::{Denial, ShownDenials};
@@ -58,7 +59,8 @@ pub struct View {
     pub resources: afield_link::resources::NodeResources,
     /// A random number that gives the job its own connection to each node. Jobs share a connection only if
     /// all their settings, including this number, are equal. Set if the job has an audit log, a private
-    /// `/tmp` or devices. A job without an audit log may take over the number of one that has ended.
+    /// `/tmp`, devices or [replaceable volumes](Self::has_replaceable_volumes). A job without an audit log may take over
+    /// the number of one that has ended.
     pub exclusive: Option<u64>,
 }
 
@@ -132,6 +134,25 @@ impl View {
     /// Returns whether the job uses something that only its node has, and so cannot leave it.
     pub fn is_pinned(&self) -> bool {
         !self.devices.is_empty() || !self.resources.is_empty()
+    }
+
+    /// Returns whether the job may use a session whose earlier jobs had other volumes.
+    pub fn has_replaceable_volumes(&self) -> bool {
+        let directories = &self.resources.directories;
+        self.resources.is_contained
+            && !directories.is_empty()
+            && directories.iter().all(NodeDirectory::is_replaceable)
+            && self.devices.is_empty()
+            && !self.has_layers()
+    }
+
+    /// Returns the settings that all jobs of this job's session have, now and later.
+    pub fn of_session(&self) -> Self {
+        let mut view = self.clone();
+        if self.has_replaceable_volumes() {
+            view.resources.directories.clear();
+        }
+        view
     }
 
     /// Returns whether the job has layers or restrictions, whatever it uses of its node.

@@ -114,6 +114,8 @@ fn id_of(session: Process) -> io::Result<String> {
 #[derive(Default)]
 struct State {
     claim: Option<Claim>,
+    /// The options that name the directories of the node which jobs can change.
+    directories: Vec<String>,
     lost: Vec<Batch>,
     /// The paths of files that home has not described, by inode.
     paths: HashMap<u64, Vec<u8>>,
@@ -139,7 +141,7 @@ pub struct Keeper {
     files: Arc<FuseServer>,
     init: OwnedFd,
     header: Header,
-    /// The session's description, without times and jobs.
+    /// The session's description, without times, jobs and directories.
     description: Detached,
     /// Whether jobs have effects that do not pass through home.
     acts_alone: bool,
@@ -148,6 +150,15 @@ pub struct Keeper {
     /// Whether home has yet to be notified of a new file.
     has_news: AtomicBool,
     state: Mutex<State, rank::Keeper>,
+}
+
+impl std::fmt::Debug for Keeper {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_tuple("Keeper")
+            .field(&self.description.id)
+            .finish()
+    }
 }
 
 impl Keeper {
@@ -185,7 +196,6 @@ impl Keeper {
             description: Detached {
                 id,
                 origin: hello.origin.clone(),
-                directories,
                 ..Detached::default()
             },
             grace: terms.outage.grace.unwrap_or_default(),
@@ -195,7 +205,7 @@ impl Keeper {
         });
 
         if keeper.acts_alone {
-            keeper.advance(&mut keeper.state.lock());
+            keeper.set_directories(directories);
         }
 
         let (keeping, asking) = (Arc::clone(&keeper), Arc::clone(&keeper));
@@ -204,6 +214,13 @@ impl Keeper {
         // A full link blocks this one.
         start("receipts", move || asking.talk_to_home())?;
         Ok(Some(keeper))
+    }
+
+    /// Publishes the options that name the directories which jobs can change from now on.
+    pub fn set_directories(&self, directories: Vec<String>) {
+        let mut state = self.state.lock();
+        state.directories = directories;
+        self.advance(&mut state);
     }
 
     /// Lists what the home has on this node besides this session.
@@ -377,6 +394,7 @@ impl Keeper {
             is_orphan: state.is_orphan,
             waits: Vec::from_iter(state.survey.waits.iter().take(LISTED_MAX).cloned()),
             jobs,
+            directories: state.directories.clone(),
             ..self.description.clone()
         }))?;
         claim.acknowledge(&requests)?;

@@ -13,7 +13,7 @@ use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
-use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
+use afield_link::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::shortcuts::Shortcuts;
 use afield_link::undelivered::{Action, Chunk, Leftovers};
@@ -35,7 +35,7 @@ use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::outage::LeaseHolders;
 use crate::session::SessionError;
-use crate::spawner::Task;
+use crate::spawner::{Replacement, Task};
 use crate::stored::HomeFiles;
 
 const CONTAINED: &str = "its job runs with --contain";
@@ -131,6 +131,16 @@ impl Node for Server {
 
     fn renew_loan(&self, answer: Answer<bool>) -> Result<(), SessionError> {
         let _ = self.spawner.send(Task::RenewLoan(answer));
+        Ok(())
+    }
+
+    fn replace_volumes(&self, volumes: Vec<NodeDirectory>, answer: Answer<bool>) -> Result<(), SessionError> {
+        let keeper = self.keeper.clone();
+        let _ = self.spawner.send(Task::ReplaceVolumes(Replacement {
+            volumes,
+            keeper,
+            answer,
+        }));
         Ok(())
     }
 

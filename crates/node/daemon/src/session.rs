@@ -350,7 +350,7 @@ fn serve_sandbox(
     supervisor
         .descriptors
         .directories
-        .set(sandbox.loan.directories())?;
+        .set(sandbox.loan().directories())?;
     if !terms.has_account && hello.resources.directories.iter().any(|it| it.source.is_some()) {
         supervisor.descriptors.directories.mark_lent();
     }

@@ -7,12 +7,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use afield_context::threads;
+use afield_devices::Loan;
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::programs;
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
 use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
+use afield_link::resources::NodeDirectory;
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, pidfd};
 use afield_proxies::Handles;
@@ -23,7 +25,8 @@ use afield_trace::{Order, died};
 use tracing::debug;
 
 use crate::admission::{self, Limits, Quota, QuotaPermit};
-use crate::loan::LoanState;
+use crate::keeper::Keeper;
+use crate::loan::{LoanError, LoanState};
 use crate::sandbox::{Sandbox, SandboxError};
 
 /// A task for the thread that starts guests and updates the sandbox's mounts. The thread delegates the work
@@ -46,6 +49,16 @@ pub enum Task {
     ReturnLoan,
     /// Reserves them again.
     RenewLoan(Answer<bool>),
+    ReplaceVolumes(Replacement),
+}
+
+/// A request to give the session other volumes.
+#[derive(Debug)]
+pub struct Replacement {
+    pub volumes: Vec<NodeDirectory>,
+    /// It tells other sessions which volumes this one's jobs can change.
+    pub keeper: Option<Arc<Keeper>>,
+    pub answer: Answer<bool>,
 }
 
 /// A request to create a migrating guest's new process. The process receives the guest's memory while the
@@ -124,7 +137,7 @@ impl Spawner {
         let handles = self.supervisor.proxies.handles();
         match task {
             Task::Start(mut spawn, states) => {
-                self.sandbox.loan.apply(&mut spawn);
+                self.sandbox.loan().apply(&mut spawn);
                 let seekable = note_objects(handles, &spawn.descriptors);
                 self.supervisor
                     .proxies
@@ -157,14 +170,19 @@ impl Spawner {
                 handles.end_inheriting(&inherited);
             }
             Task::ReturnLoan => {
-                let context = &self.supervisor.context;
-                let is_empty = || self.starting.lock().is_empty() && context.guests.leaders().is_empty();
-                if !self.loan.release(&self.sandbox.loan, is_empty) {
-                    context.writer.shutdown();
+                if !self.loan.release(&self.sandbox.loan(), || self.is_empty()) {
+                    self.supervisor.context.writer.shutdown();
                 }
             }
             Task::RenewLoan(answer) => {
-                if let Err(error) = answer.send(&self.loan.renew(&self.sandbox.loan, &self.limits)) {
+                if let Err(error) = answer.send(&self.loan.renew(&self.sandbox.loan(), &self.limits)) {
+                    debug!("notifying home: {error}");
+                }
+            }
+            Task::ReplaceVolumes(replacement) => {
+                let result = self.replace_volumes(&replacement.volumes, replacement.keeper.as_deref());
+                let result = result.inspect_err(|error| debug!("cannot replace the volumes: {error}"));
+                if let Err(error) = replacement.answer.send(&result.is_ok()) {
                     debug!("notifying home: {error}");
                 }
             }
@@ -173,6 +191,31 @@ impl Spawner {
                 points.into_iter().for_each(|points| self.mount(points));
             }
         }
+    }
+
+    /// Returns whether the sandbox has no jobs. A relay counts as a guest until its container is gone.
+    fn is_empty(&self) -> bool {
+        self.starting.lock().is_empty() && self.supervisor.context.guests.leaders().is_empty()
+    }
+
+    fn replace_volumes(&self, volumes: &[NodeDirectory], keeper: Option<&Keeper>) -> Result<(), LoanError> {
+        let supervisor = &self.supervisor;
+        if self.ready.is_err() || !supervisor.context.guests.are_contained() {
+            return Err(LoanError::Unavailable);
+        }
+
+        let mount = |loan: Loan| {
+            supervisor.descriptors.directories.set(loan.directories())?;
+            self.sandbox.replace_volumes(loan, &supervisor.tree, &self.files)
+        };
+        let former = self.sandbox.loan();
+        self.loan
+            .replace(&former, volumes, &self.limits, || self.is_empty(), mount)?;
+
+        if let Some(keeper) = keeper {
+            keeper.set_directories(volumes.iter().map(ToString::to_string).collect());
+        }
+        Ok(())
     }
 
     fn spawn_in_thread(self: &Arc<Self>, spawn: Box<Spawn>, seekable: Vec<u32>) {
@@ -296,10 +339,12 @@ impl Spawner {
 
         let uses_network = self.limits.has_network && self.supervisor.sockets.network.is_enabled();
         let is_contained = self.supervisor.context.guests.are_contained();
-        let Some(option) =
-            self.limits
-                .excess(granted, !self.sandbox.loan.is_empty(), uses_network, is_contained)
-        else {
+        let Some(option) = self.limits.excess(
+            granted,
+            !self.sandbox.loan().is_empty(),
+            uses_network,
+            is_contained,
+        ) else {
             return Ok(());
         };
         if self.supervisor.context.guests.leaders().is_empty() {

@@ -24,7 +24,7 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 use crate::Loan;
 use crate::edits::{Bind, required_access};
 use crate::linker_cache::{self, LinkerCache};
-use crate::sys::restrict_tree;
+use crate::sys::{restrict_tree, set_attributes};
 
 /// Maximum number of bytes read from home's linker cache.
 const CACHE_BYTES_MAX: u64 = 16 << 20;
@@ -155,11 +155,7 @@ impl<'a> Sources<'a> {
             overrides,
             ..
         } = self.loan;
-        let mut tree = Tree {
-            register,
-            directories: HashMap::new(),
-            taken: HashSet::new(),
-        };
+        let mut tree = Tree::new(register);
         let (mut links, mut files) = (edits.links.clone(), overrides.files.clone());
         if !libraries.is_empty() {
             let mut cache = match read_cache().filter(|bytes| !bytes.is_empty()) {
@@ -209,12 +205,27 @@ impl<'a> Sources<'a> {
                 .map_err(io::Error::from)
                 .map_err(at(target))?;
         }
-        Ok(tree
-            .directories
-            .into_values()
-            .map(|(directory, _)| directory)
-            .collect())
+        Ok(tree.into_descriptors())
     }
+}
+
+/// Returns a detached mount of a volume's files. The caller must have its own mount namespace, with the node's files.
+pub fn detach_volume(path: &Path) -> io::Result<OwnedFd> {
+    let tree = detach(path, true)?;
+    set_attributes(&tree, libc::MOUNT_ATTR_NODEV, None)?;
+    Ok(tree)
+}
+
+/// Like [`Sources::install`], for detached mounts and their paths in the sandbox.
+pub fn install_volumes(
+    volumes: &[(PathBuf, OwnedFd)],
+    register: &mut dyn FnMut(Graft) -> io::Result<()>,
+) -> Result<Vec<OwnedFd>, InstallError> {
+    let mut tree = Tree::new(register);
+    for (path, source) in volumes {
+        tree.attach(path, source).map_err(at(path))?;
+    }
+    Ok(tree.into_descriptors())
 }
 
 fn read_cache() -> Option<Vec<u8>> {
@@ -241,7 +252,20 @@ struct Tree<'a> {
     taken: HashSet<PathBuf>,
 }
 
-impl Tree<'_> {
+impl<'a> Tree<'a> {
+    fn new(register: &'a mut dyn FnMut(Graft) -> io::Result<()>) -> Self {
+        Self {
+            register,
+            directories: HashMap::new(),
+            taken: HashSet::new(),
+        }
+    }
+
+    fn into_descriptors(self) -> Vec<OwnedFd> {
+        let directories = self.directories.into_values();
+        directories.map(|(directory, _)| directory).collect()
+    }
+
     /// Opens the sandbox directory `path` and stores it in `directories`. If it or an ancestor is missing at
     /// home, it is created in the sandbox only.
     fn enter(&mut self, path: &Path) -> io::Result<()> {

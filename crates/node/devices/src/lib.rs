@@ -49,7 +49,7 @@ use std::path::{Path, PathBuf};
 pub use allocation::Allocation;
 pub use directories::DirectoryGrant;
 pub use grant::DeviceGrant;
-pub use install::{InstallError, Sources};
+pub use install::{InstallError, Sources, detach_volume, install_volumes};
 pub use loan::{Lender, Loan};
 pub use reservations::share_reservations;
 pub use shifted_ids::SHIFTED_IDS;

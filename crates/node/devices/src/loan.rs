@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_link::devices::{DeviceRequest, GPU_VARIABLES, Inventory, NAMES_MAX};
-use afield_link::resources::DIRECTORIES_MAX;
+use afield_link::resources::{DIRECTORIES_MAX, NodeDirectory};
 use afield_link::wire::{Hello, SessionRefusal, Spawn};
 use rustix::process::Gid;
 
@@ -64,6 +64,8 @@ pub struct Loan {
     /// The device and inode number of each mounted file, which an upgrade of the driver changes.
     identities: Vec<Option<(u64, u64)>>,
     pub(crate) directories: Vec<Directory>,
+    /// Home's user and group.
+    user: (u32, u32),
 }
 
 impl Lender {
@@ -79,13 +81,35 @@ impl Lender {
     /// Reserves what a session asks for, until the loan is released or the calling process exits. The process must have
     /// a single thread. If it runs as root, it also takes on the supplementary groups needed to open the devices.
     pub fn lend(&self, hello: &Hello) -> Result<Loan, SessionRefusal> {
-        let requests = &hello.resources.directories;
+        self.lend_to(
+            (hello.uid, hello.gid),
+            &hello.devices,
+            &hello.resources.directories,
+        )
+    }
+
+    /// Reserves volumes for the session that has the `former` loan. Unlike [`lend`](Self::lend), any thread may call this.
+    pub fn lend_instead(&self, former: &Loan, volumes: &[NodeDirectory]) -> Result<Loan, SessionRefusal> {
+        if !former.is_replaceable() || !are_replaceable(volumes.iter()) {
+            let why = "only volumes can take the place of volumes";
+            return Err(SessionRefusal::Other(why.to_owned()));
+        }
+        self.lend_to(former.user, &DeviceRequest::default(), volumes)
+    }
+
+    fn lend_to(
+        &self,
+        user: (u32, u32),
+        devices: &DeviceRequest,
+        requests: &[NodeDirectory],
+    ) -> Result<Loan, SessionRefusal> {
         if requests.len() > DIRECTORIES_MAX {
             let why = format!("a job can have at most {DIRECTORIES_MAX} of the node's directories");
             return Err(SessionRefusal::Other(why));
         }
 
-        let mut loan = self.lend_devices(&hello.devices, &[])?;
+        let mut loan = self.lend_devices(devices, &[])?;
+        loan.user = user;
         for request in requests {
             let directory = Directory::open(request, self);
             loan.directories
@@ -93,7 +117,7 @@ impl Lender {
         }
 
         if rustix::process::geteuid().is_root() {
-            loan.share_with((hello.uid, hello.gid), self.directories.is_none());
+            loan.share_with(user, self.directories.is_none());
         }
         Ok(loan)
     }
@@ -201,7 +225,24 @@ impl Lender {
     }
 }
 
+fn are_replaceable<'a>(mut requests: impl ExactSizeIterator<Item = &'a NodeDirectory>) -> bool {
+    requests.len() > 0 && requests.all(NodeDirectory::is_replaceable)
+}
+
 impl Loan {
+    fn is_replaceable(&self) -> bool {
+        self.request.is_empty() && are_replaceable(self.directories.iter().map(|it| &it.request))
+    }
+
+    /// Returns a mount of each directory, in order. `detach` makes one from the directory's path on the node.
+    pub fn detach_with(&self, detach: impl Fn(&Path) -> io::Result<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
+        let checked = |directory: &Directory| match detach(&directory.source)? {
+            tree if directory.is_same(&tree) => Ok(tree),
+            _ => Err(rustix::io::Errno::STALE.into()),
+        };
+        self.directories.iter().map(checked).collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.edits == Edits::default() && self.directories.is_empty()
     }

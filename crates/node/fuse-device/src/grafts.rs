@@ -149,6 +149,27 @@ impl Grafts {
         self.table.lock().pinned.extend(entries);
     }
 
+    /// Undoes [`pin`](Self::pin) for one entry.
+    pub fn unpin(&self, directory: u64, name: &[u8]) {
+        let pinned = &mut self.table.lock().pinned;
+        pinned.retain(|entry| (entry.0, &*entry.1) != (directory, name));
+    }
+
+    /// Removes all grafts, and returns them. The caller must invalidate their entries before it adds others, which get
+    /// the same inode IDs.
+    pub fn take(&self) -> Vec<Graft> {
+        let mut table = self.table.lock();
+        table.names.clear();
+        table.grafts.drain(..).map(|(graft, _)| graft).collect()
+    }
+
+    /// Returns how many components of an absolute path are grafts.
+    pub fn count_on(&self, path: &Path) -> usize {
+        let grafts = &self.table.lock().grafts;
+        let on_path = grafts.iter().filter(|(graft, _)| path.starts_with(&graft.path));
+        on_path.count()
+    }
+
     /// Records that the node has finished overlaying its device and driver files on home's file tree. The
     /// kernel may cache lookups again from now on. Until now, a cached lookup of home's file could have
     /// hidden a later overlay.

@@ -182,6 +182,30 @@ impl KernelCache {
         self.covered.entry(directory).or_default().insert(name.into());
     }
 
+    /// Undoes [`anchor`](Self::anchor) and [`cover`](Self::cover).
+    pub fn release(&mut self, directory: u64, name: &[u8]) {
+        self.anchored.remove(&(directory, name.into()));
+        self.covered.retain(|covering, names| {
+            if *covering == directory {
+                names.remove(name);
+            }
+            !names.is_empty()
+        });
+    }
+
+    /// Returns the invalidation that makes the kernel look a name up again. If possible, it spares the entries below.
+    pub fn expire(&mut self, directory: u64, name: &[u8]) -> Option<Invalidation> {
+        let is_cached = self.cached_entry(directory, name).is_some();
+        self.removed(directory, name);
+        match self.expires {
+            true => Some(Invalidation::Anchor {
+                directory,
+                name: name.into(),
+            }),
+            false => is_cached.then(|| self.notice(directory, name.into())),
+        }
+    }
+
     /// Records that the kernel can mark a directory entry for revalidation without dropping it. Only then may
     /// paths to mount points be cached, since dropping an entry detaches the mounts below it.
     pub fn set_expires(&mut self) {

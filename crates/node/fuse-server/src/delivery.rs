@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_context::tracer::TracerCommand;
+use afield_file_client::Client;
 use afield_fuse_device::connections::{self, ConnectionSet};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_fuse_device::notifier::{KernelNotifier, NotifierDescriptors};
@@ -180,6 +181,14 @@ impl<'a> Delivery<'a> {
 }
 
 impl FuseServer {
+    /// Makes a `change` to the file client that home has not caused, and waits until the kernel has applied its invalidations.
+    pub fn change_tree(self: &Arc<Self>, change: impl FnOnce(&mut Client)) -> io::Result<()> {
+        let mut delivery = Delivery::begin(self);
+        change(&mut self.tree.client());
+        delivery.invalidate(true);
+        delivery.settle()
+    }
+
     /// Runs the thread that invalidates the kernel's caches, until shutdown. `finished` is signalled after each
     /// invalidation that has outlasted its wait.
     pub fn run_notifier(&self, descriptors: NotifierDescriptors, finished: &Sender<()>) {

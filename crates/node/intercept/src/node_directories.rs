@@ -9,12 +9,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_context::Context;
 use afield_guests::links::MagicLink;
 use afield_linux::{Errno, Pid};
+use afield_sync::RwLock;
 use afield_tree::Tree;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use tracing::debug;
@@ -23,7 +24,7 @@ use crate::locate::LINKS_MAX;
 
 /// Each directory's path in the sandbox, and a descriptor for it outside; and whether they [are lent](Self::are_lent).
 #[derive(Debug, Default)]
-pub struct NodeDirectories(OnceLock<Vec<(PathBuf, OwnedFd)>>, AtomicBool);
+pub struct NodeDirectories(RwLock<Vec<(PathBuf, Arc<OwnedFd>)>>, AtomicBool);
 
 /// Where a path leads.
 #[derive(Debug)]
@@ -38,9 +39,9 @@ pub(crate) enum Route {
 
 impl NodeDirectories {
     pub fn set<'a>(&self, directories: impl Iterator<Item = (&'a Path, &'a OwnedFd)>) -> io::Result<()> {
-        let copies = directories.map(|(path, file)| Ok((path.to_owned(), file.try_clone()?)));
+        let copies = directories.map(|(path, file)| Ok((path.to_owned(), Arc::new(file.try_clone()?))));
         let copies = copies.collect::<io::Result<_>>()?;
-        self.0.get_or_init(|| copies);
+        *self.0.write() = copies;
         Ok(())
     }
 
@@ -55,13 +56,15 @@ impl NodeDirectories {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.get().is_none_or(Vec::is_empty)
+        self.0.read().is_empty()
     }
 
     /// Returns the directory that has an absolute path, and the rest of the path.
-    fn find<'a>(&self, path: &'a Path) -> Option<(&OwnedFd, &'a Path)> {
-        let mut directories = self.0.get()?.iter();
-        directories.find_map(|(top, file)| Some((file, path.strip_prefix(top).ok()?)))
+    fn find<'a>(&self, path: &'a Path) -> Option<(Arc<OwnedFd>, &'a Path)> {
+        let directories = self.0.read();
+        directories
+            .iter()
+            .find_map(|(top, file)| path.strip_prefix(top).ok().map(|rest| (Arc::clone(file), rest)))
     }
 
     /// Returns whether a descriptor or the working directory of thread `tid` is in one of the directories.

@@ -159,6 +159,12 @@ impl MountPoints {
         around.max_by_key(|point| point.path.len()).map(|point| point.id)
     }
 
+    /// Returns whether home has a mount point at or below an absolute path.
+    pub fn has_point_within(&self, path: &Path) -> bool {
+        let is_within = |point: &MountPoint| Path::new(OsStr::from_bytes(&point.path)).starts_with(path);
+        self.points.lock().iter().any(is_within)
+    }
+
     /// Returns whether process `inner` takes part in mounting home's file systems. The sandbox's init always
     /// counts, and its mount helper counts while mounting is in progress. Until the initial mounts are
     /// complete, every process counts.

@@ -16,7 +16,7 @@ use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::outage::{CachedOpens, WaitingCall};
-use crate::resources::{StorageRequest, Stored, Volume, VolumeRequest};
+use crate::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
@@ -232,6 +232,11 @@ pub trait Node {
     #[at_most_once(timeout = "5s")]
     #[later]
     fn renew_loan(&self) -> bool;
+    /// Gives a session whose contained jobs have ended these volumes in place of its own, and reserves them. Returns false
+    /// if the next job needs a new session.
+    #[at_most_once(timeout = "10s")]
+    #[later]
+    fn replace_volumes(&self, volumes: Vec<NodeDirectory>) -> bool;
     /// Returns the volumes that it has listed or removed.
     #[at_most_once(timeout = "600s")]
     #[later]

@@ -152,6 +152,16 @@ impl NodeDirectory {
         Path::new(&self.target)
     }
 
+    /// Returns whether a session can give the directory up for another. It must be a volume that covers none of the
+    /// sandbox's other mount points.
+    pub fn is_replaceable(&self) -> bool {
+        let target = self.target();
+        self.source.is_none()
+            && self.is_writable
+            && !target.starts_with("/dev")
+            && target != Path::new("/tmp")
+    }
+
     /// Returns whether the directory would replace files that the sandbox itself needs.
     pub fn is_reserved(&self) -> bool {
         let target = self.target();

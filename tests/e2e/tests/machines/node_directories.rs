@@ -128,6 +128,37 @@ fn sessions_are_reused_until_a_directory_changes() {
 }
 
 #[test]
+fn contained_projects_take_turns_in_one_session() {
+    scenario(Mode::EMBEDDED, "turns");
+}
+
+#[test]
+fn taking_turns_needs_no_subordinate_ids() {
+    scenario(Mode::EMBEDDED_NO_SUBIDS, "embedded_turns");
+}
+
+#[test]
+fn projects_take_turns_on_a_node_run_by_root() {
+    scenario(Mode::EMBEDDED_ROOT, "embedded_turns");
+}
+
+#[test]
+fn a_new_worktree_starts_warm() {
+    require(&["git"]);
+    scenario(Mode::EMBEDDED, "new_worktree");
+}
+
+#[test]
+fn overlapping_projects_do_not_see_each_others_volumes() {
+    scenario(Mode::EMBEDDED, "overlapping");
+}
+
+#[test]
+fn changes_at_home_do_not_detach_a_replaced_volume() {
+    scenario(Mode::EMBEDDED, "changes_at_home");
+}
+
+#[test]
 fn volumes_need_no_answer_from_home() {
     scenario(Mode::EMBEDDED, "absent_home");
 }

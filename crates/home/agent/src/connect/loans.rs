@@ -2,7 +2,7 @@
 //!
 //! An idle session returns its *loan*, which frees the devices for other jobs and lets the volumes be removed. The next
 //! job renews the loan, or gets a new session if either side has changed since the sandbox was built. Jobs with devices
-//! use a session one at a time, because each may get other GPUs.
+//! use a session one at a time, because each may get other GPUs. Contained jobs [replace its volumes](super::volumes).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use afield_sync::{Mutex, rank};
 use afield_view::View;
 
 use super::views::is_single_use;
+use super::volumes::{self, Starting};
 use super::{Connections, MainRequest};
 use crate::session::table::SlotKey;
 use crate::session::{Session, SessionError};
@@ -26,31 +27,31 @@ pub(crate) struct Loans(Mutex<State, rank::Loans>);
 
 #[derive(Default)]
 struct State {
-    /// The views of the jobs that are starting, and so are not yet among a session's processes.
-    starting: Vec<View>,
+    /// The jobs that are starting, and so are not yet among a session's processes.
+    starting: Vec<Starting>,
     /// The numbers of the sessions that have returned their loans, longest idle first.
     returned: Vec<u64>,
 }
 
 impl State {
     fn is_idle(&self, session: &Session) -> bool {
-        // The user's next command can arrive before the last deputy is unregistered.
-        let mut phases = session
-            .guests
-            .all_deputies()
-            .into_iter()
-            .map(|deputy| deputy.phase());
-        phases.all(|phase| phase.is_ending()) && !self.starting.contains(session.export.view())
+        is_vacant(session) && !self.starting.iter().any(|job| job.uses(session))
     }
 }
 
+/// Returns whether a session's jobs have ended. The user's next command can arrive before the last deputy is unregistered.
+pub(super) fn is_vacant(session: &Session) -> bool {
+    let deputies = session.guests.all_deputies();
+    deputies.iter().all(|deputy| deputy.phase().is_ending())
+}
+
 /// Keeps the loan of a starting job's session from being returned.
-pub(crate) struct Start<'a>(&'a Loans, View);
+pub(crate) struct Start<'a>(&'a Loans, Starting);
 
 impl Drop for Start<'_> {
     fn drop(&mut self) {
         let starting = &mut self.0.0.lock().starting;
-        if let Some(index) = starting.iter().position(|view| *view == self.1) {
+        if let Some(index) = starting.iter().position(|job| *job == self.1) {
             starting.swap_remove(index);
         }
     }
@@ -64,6 +65,7 @@ impl Connections {
         }
 
         let sessions = self.sessions.connected();
+        let candidates = self.sessions_for_volumes(request);
         let mut state = self.loans.0.lock();
         let idle = sessions.iter().find(|(place, session)| {
             let view = View {
@@ -75,16 +77,19 @@ impl Connections {
                 && !is_single_use(place, &view)
                 && state.is_idle(session)
         });
-        if let Some((_, session)) = idle {
+        if request.view.has_replaceable_volumes() {
+            request.view.exclusive = Some(volumes::choose(request, &candidates, &state.starting));
+        } else if let Some((_, session)) = idle.filter(|_| request.view.exclusive.is_some()) {
             request.view.exclusive = session.export.view().exclusive;
         }
 
-        state.starting.push(request.view.clone());
+        let job = Starting::new(request);
+        state.starting.push(job.clone());
         drop(state);
 
         // The previous job may have had the same devices in another session.
         self.return_loans();
-        Some(Start(&self.loans, request.view.clone()))
+        Some(Start(&self.loans, job))
     }
 
     /// Like [`session_with`](Self::session_with), for a job that has called [`begin_loan`](Self::begin_loan).
@@ -105,7 +110,7 @@ impl Connections {
             .lock()
             .get(&key)
             .and_then(|slot| slot.session());
-        let is_renewed = |session: &Session| self.usable(&key).is_some() && self.renew_loan(session);
+        let is_renewed = |session: &Session| self.usable(&key).is_some() && self.renew_loan(session, view);
         let outdated = earlier.filter(|session| view.is_pinned() && !is_renewed(session));
         if let Some(session) = outdated
             .as_ref()
@@ -118,7 +123,7 @@ impl Connections {
         self.open(key, view, &request.place_name, environment, client, outdated)
     }
 
-    fn renew_loan(&self, session: &Session) -> bool {
+    fn renew_loan(&self, session: &Session, view: &View) -> bool {
         self.loans
             .0
             .lock()
@@ -126,11 +131,11 @@ impl Connections {
             .retain(|number| *number != session.link.number());
         self.tell_main_thread(MainRequest::ViewInUse);
 
-        session.export.confinement().is_current()
-            && session.link.node().renew_loan().unwrap_or_else(|error| {
-                tracing::debug!(node = session.link.name(), "cannot renew the loan: {error}");
-                false
-            })
+        let renewal = session.export.renew_loan(view, || is_vacant(session));
+        renewal.unwrap_or_else(|error| {
+            tracing::debug!(node = session.link.name(), "cannot renew the loan: {error}");
+            false
+        })
     }
 
     /// Returns the loans of idle sessions. Returns whether any loan remains.

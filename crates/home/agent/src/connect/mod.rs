@@ -10,6 +10,7 @@ mod private_tmp;
 mod rejections;
 mod replacement;
 mod views;
+mod volumes;
 
 use std::io;
 use std::os::fd::OwnedFd;

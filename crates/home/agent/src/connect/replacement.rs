@@ -15,7 +15,7 @@ use crate::session::Session;
 use crate::session::table::{Slot, SlotKey};
 
 /// Marks the index of a replaced session's slot.
-const SET_ASIDE: u32 = 1 << 31;
+pub(super) const SET_ASIDE: u32 = 1 << 31;
 
 impl Connections {
     /// Returns a session with another node of `place` than that of `old`, and runs the launcher if there is none.

@@ -79,7 +79,7 @@ impl Views {
             return sandbox;
         }
         let InUse { views, last_number } = &mut *self.in_use.lock();
-        let (number, used) = views.entry(view.clone()).or_insert_with(|| {
+        let (number, used) = views.entry(view.of_session()).or_insert_with(|| {
             *last_number += 1;
             (*last_number, Instant::now())
         });

@@ -485,7 +485,7 @@ impl Listener {
                 ..view.clone()
             };
             let (outer, inner) = (session.export.view(), layers(&request.view));
-            if !outer.resources.includes(&request.view.resources) {
+            if !session.export.resources().includes(&request.view.resources) {
                 return refuse(format!(
                     "this program already runs on a node and cannot add {}: give that to the outer `afield run`",
                     request.view.resources

@@ -148,6 +148,7 @@ impl Asked for RecordedCalls {
         load(Answer<Load>);
         devices(Vec<String>, Answer<afield_link::devices::Inventory>);
         renew_loan(Answer<bool>);
+        replace_volumes(Vec<afield_link::resources::NodeDirectory>, Answer<bool>);
         volumes(afield_link::resources::VolumeRequest, Answer<Result<Vec<afield_link::resources::Volume>, String>>);
         storage(afield_link::resources::StorageRequest, Answer<Result<afield_link::resources::Stored, String>>);
         cache(Answer<Result<afield_link::control::CacheUsage, String>>);

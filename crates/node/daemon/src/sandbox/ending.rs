@@ -55,6 +55,7 @@ impl SessionEnd {
 
     /// Waits until the sandbox's FUSE server begins to exit, then answers the remaining FUSE requests with
     /// errors. `devices` holds the `/dev/fuse` descriptors. The caller's others are closed, except `keep`.
+    /// `meanwhile` runs first, and must return when the server exits.
     ///
     /// An unanswered request could block the server's cache invalidation thread forever, even after
     /// `SIGKILL`. This function returns once that thread has exited, or all FUSE connections are closed.
@@ -62,14 +63,16 @@ impl SessionEnd {
     /// # Errors
     ///
     /// Fails if a system call fails.
-    pub fn watch(&self, mut devices: Vec<OwnedFd>, keep: RawFd) -> Result<(), Errno> {
-        let own = [
-            self.session_alive.as_raw_fd(),
-            self.notifier_alive.as_raw_fd(),
-            keep,
-        ];
+    pub fn watch(
+        &self,
+        mut devices: Vec<OwnedFd>,
+        keep: &[RawFd],
+        meanwhile: impl FnOnce(),
+    ) -> Result<(), Errno> {
+        let own = [self.session_alive.as_raw_fd(), self.notifier_alive.as_raw_fd()];
         let kept = devices.iter().map(AsRawFd::as_raw_fd).chain(own);
-        close_all_but(kept.collect());
+        close_all_but(kept.chain(keep.iter().copied()).collect());
+        meanwhile();
         wait_for(&mut [PollFd::new(&self.session_alive, PollFlags::IN)])?;
         let mut buffer = vec![0; REQUEST_BYTES];
         for device in &devices {

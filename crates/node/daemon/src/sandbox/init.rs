@@ -25,7 +25,7 @@ use super::contained::Terms;
 use super::ending::SessionEnd;
 use super::mounts::{self, SandboxDirectories};
 use super::{
-    Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, formats, guest,
+    Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, formats, guest, volumes,
     write_failure,
 };
 
@@ -48,6 +48,7 @@ pub(super) fn stage(
     session: Pid,
     channel: UnixStream,
     session_end: SessionEnd,
+    requests: OwnedFd,
     (has_account, contained): (bool, Option<&Terms>),
 ) -> Result<(), SandboxError> {
     match enter(hello, loan, session, &channel, has_account, contained) {
@@ -55,7 +56,8 @@ pub(super) fn stage(
             drop(channel);
             // The name is only informational.
             let _ = rustix::thread::set_name(c"afield-sandbox");
-            let _ = session_end.watch(devices, errors.as_raw_fd());
+            let kept = [errors.as_raw_fd(), requests.as_raw_fd()];
+            let _ = session_end.watch(devices, &kept, || volumes::serve_mounts(&requests.into()));
 
             // A panic in the sandbox ends the session, so its report has arrived by now.
             let mut report = [0; libc::PIPE_BUF];
@@ -206,20 +208,21 @@ fn run_init(
             .chain(registry.iter().map(AsRawFd::as_raw_fd))
             .collect(),
     );
-    let _parents = (!loan.is_empty())
+    let parents = (!loan.is_empty())
         .then(|| super::devices::install(sources, channel))
         .transpose()?;
     channel.write_all(b"R").step("report to the session")?;
     places.report(channel)?;
-    serve(channel, &places, clocks)
+    serve(channel, &places, clocks, parents.unwrap_or_default())
 }
 
 /// The main loop of the sandbox's init process. Reaps children, and executes commands from the process that
-/// created the sandbox, until `channel` closes.
+/// created the sandbox, until `channel` closes. `_parents` keeps the directories open in which the loan is mounted.
 fn serve(
     mut channel: &UnixStream,
     places: &SandboxDirectories,
     mut clocks: ChildClocks,
+    mut _parents: Vec<OwnedFd>,
 ) -> Result<(), SandboxError> {
     let children = signals::child_descriptor().step("signalfd")?;
     let mut helper: Option<Helper> = None;
@@ -316,6 +319,7 @@ fn serve(
                 ));
             }
             Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
+            Ok(Command::AttachVolumes(targets)) => _parents = volumes::attach_in_init(targets, answers),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,
             Err(error) => guest::report(
                 &answers,

@@ -21,14 +21,16 @@ mod guest;
 pub mod init;
 pub mod mounts;
 mod subordinate;
+mod volumes;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::Arc;
 
 use afield_devices::{Loan, SHIFTED_IDS};
 use afield_fuse_device::notifier::NotifierDescriptors;
@@ -46,6 +48,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use self::ending::SessionEnd;
+pub use self::volumes::ReplacementError;
 use crate::obstacles;
 use crate::priority::Weights;
 use crate::session::SessionOptions;
@@ -130,8 +133,8 @@ pub struct Sandbox {
     /// Says which of home's user and group IDs exist in the sandbox's user namespace. This determines which
     /// file owners guests see.
     pub ids: Ids,
-    /// The node's devices that are mounted in the sandbox.
-    pub loan: Loan,
+    loan: afield_sync::Mutex<Arc<Loan>>,
+    stage: volumes::ToStage,
     /// Set if guests run at idle priority.
     pub weights: Option<Weights>,
     /// Set if the sandbox is for contained jobs.
@@ -161,10 +164,11 @@ impl Sandbox {
         let (ours, theirs) = UnixStream::pair().step("socketpair")?;
         sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
         let (session_end, life, telling) = SessionEnd::new()?;
+        let (to_stage, requests) = volumes::ToStage::pair().step("socketpair")?;
         let stage = clone::fork_with(libc::CLONE_NEWUSER as u64, libc::SIGCHLD, None)
             .step("clone into a user namespace")?;
         if stage == Pid::NONE {
-            drop((ours, life, telling));
+            drop((ours, life, telling, to_stage));
             // A new session has its own autogroup.
             if is_idle && rustix::process::setsid().is_err() {
                 exit(1);
@@ -175,6 +179,7 @@ impl Sandbox {
                 session,
                 theirs,
                 session_end,
+                requests,
                 (terms.has_account, contained.as_ref()),
             ) {
                 Ok(()) => 0,
@@ -182,7 +187,7 @@ impl Sandbox {
             };
             exit(code);
         }
-        drop((theirs, session_end));
+        drop((theirs, session_end, requests));
         let weights = is_idle.then(|| Weights::separate(stage));
         let ids = map_ids(stage, hello)?;
         let mut commands = ours;
@@ -200,7 +205,7 @@ impl Sandbox {
         let (device, init) = match outcome {
             Ok(sandbox) => sandbox,
             Err(error) => {
-                drop((life, telling));
+                drop((life, telling, to_stage));
                 process::wait_for_exit(stage);
                 return Err(error);
             }
@@ -243,10 +248,16 @@ impl Sandbox {
             commanding: Default::default(),
             init,
             ids,
-            loan,
+            loan: afield_sync::Mutex::new(Arc::new(loan)),
+            stage: to_stage,
             weights,
             contained,
         })
+    }
+
+    /// Returns the node's devices and directories that are mounted in the sandbox.
+    pub fn loan(&self) -> Arc<Loan> {
+        Arc::clone(&self.loan.lock())
     }
 
     /// Waits until the sandbox's init process has mounted all of the sandbox's file systems. Mounting
@@ -258,10 +269,7 @@ impl Sandbox {
             .map_err(|_| SandboxError::Died)?;
         if tag[0] == devices::TAG {
             devices::receive(&mut self.commands, tree).map_err(|_| SandboxError::Died)?;
-            for (path, _) in self.loan.directories() {
-                let entries = tree.client().pin_path(path);
-                tree.grafts.pin(entries);
-            }
+            self.loan().directories().for_each(|(path, _)| pin(tree, path));
             return self.wait_until_mounted(tree);
         }
         if tag[0] != b'R' {
@@ -272,10 +280,10 @@ impl Sandbox {
             .filter(|_| self.contained.is_some())
         {
             // The last entry would count as replaced, but most jobs use home's `/tmp`.
-            let entries = tree
-                .client()
-                .pin_path(&Path::new(path).join(afield_guests::descriptors::HIDDEN_DIRECTORY));
-            tree.grafts.pin(entries);
+            pin(
+                tree,
+                &Path::new(path).join(afield_guests::descriptors::HIDDEN_DIRECTORY),
+            );
         }
         mounts::read_report(&mut self.commands).map_err(|_| SandboxError::Died)
     }
@@ -283,7 +291,7 @@ impl Sandbox {
     /// Asks the sandbox's init process to recreate home's mount `points` in the sandbox. Returns the
     /// sandbox's mount IDs.
     pub fn mount(&self, mut points: Vec<MountPoint>) -> io::Result<MountIds> {
-        for (directory, _) in self.loan.directories() {
+        for (directory, _) in self.loan().directories() {
             points.retain(|point| !Path::new(OsStr::from_bytes(&point.path)).starts_with(directory));
         }
 
@@ -313,7 +321,7 @@ impl Sandbox {
             // Device numbers are corrected at the same stop.
             correct_owners: self.ids == Ids::Single || spawn.devices.is_some(),
             contained: self.contained.clone(),
-            has_directories: self.loan.directories().len() > 0,
+            has_directories: self.loan().directories().len() > 0,
         };
         self.command(&Command::Spawn(Box::new(guest)), channel)
     }
@@ -363,6 +371,12 @@ impl Sandbox {
     }
 }
 
+/// Keeps home and guests from changing the entries that lead to a mount point.
+fn pin(tree: &Tree, path: &Path) {
+    let entries = tree.client().pin_path(path);
+    tree.grafts.pin(entries);
+}
+
 /// A command to the sandbox's init from the process that created the sandbox. Each command is sent with its
 /// own socket for further messages.
 #[derive(Debug, Serialize, Deserialize)]
@@ -386,6 +400,8 @@ enum Command {
     /// Tells the sandbox's init process to recreate these mount points of home in the sandbox. Init replies
     /// with the sandbox's mount IDs on the socket sent with this command.
     Mount(Vec<MountPoint>),
+    /// Tells init to mount [`volumes`] at these paths. It gets them on the socket sent with this command.
+    AttachVolumes(Vec<OsString>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The directories and devices that init has looked up while it built the sandbox.
+//! The directories and devices that init has looked up in order to mount something.
 
 use afield_abi::fuse::EntryReply;
 use afield_fuse_device::tables::HashMap;
@@ -35,6 +35,19 @@ impl MountPaths {
             .or_default()
             .insert(name.into(), entry);
         Some(entry.inode)
+    }
+
+    /// Forgets an entry, pinned or not, until init looks it up again.
+    pub fn forget(&mut self, directory: u64, name: &[u8]) {
+        for entries in [&mut self.seen, &mut self.pinned] {
+            let Some(names) = entries.get_mut(&directory) else {
+                continue;
+            };
+            names.remove(name);
+            if names.is_empty() {
+                entries.remove(&directory);
+            }
+        }
     }
 
     pub fn pinned(&self, directory: u64, name: &[u8]) -> Option<EntryReply> {

@@ -1,4 +1,4 @@
-//! Answers the lookups that lead to the node's own directories, for as long as the session lasts.
+//! Answers the lookups that lead to the node's own directories, for as long as those are mounted.
 //!
 //! Those directories must stay reachable while home is not. And if home answered with another inode, the kernel would
 //! detach the mount, and the job would continue with home's files of the same names.
@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use afield_abi::fuse::{EntryReply, ROOT_INODE, ReplyHeader};
+use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::invalidation::FOREVER_SECONDS;
 use zerocopy::FromBytes;
 
@@ -30,6 +31,54 @@ impl Client {
             self.cover(*directory, name);
         }
         entries
+    }
+
+    /// Returns the pinned entries with which an absolute path begins.
+    pub fn pinned_entries(&self, path: &Path) -> Vec<(u64, Box<[u8]>)> {
+        let mut directory = ROOT_INODE;
+        let follow = |name: &[u8]| {
+            let inode = self.caches.mount_paths.pinned(directory, name)?.inode;
+            Some((std::mem::replace(&mut directory, inode), name.into()))
+        };
+        path.iter()
+            .skip(1)
+            .map(OsStrExt::as_bytes)
+            .map_while(follow)
+            .collect()
+    }
+
+    /// Lets home answer for a pinned entry again. It may have changed meanwhile.
+    pub fn unpin(&mut self, directory: u64, name: &[u8], leads_to_mount: bool) {
+        if !leads_to_mount {
+            self.caches.kernel_cache.release(directory, name);
+        }
+        self.caches.mount_paths.forget(directory, name);
+        self.expire_unless_pinned(directory, name);
+    }
+
+    /// Makes init's next lookup of an entry reach home, so that the entry can be pinned or covered.
+    pub fn expire_unless_pinned(&mut self, directory: u64, name: &[u8]) {
+        if self.caches.mount_paths.pinned(directory, name).is_none() {
+            self.caches.mount_paths.forget(directory, name);
+            self.gate
+                .invalidate(self.caches.kernel_cache.expire(directory, name));
+        }
+    }
+
+    /// Undoes [`cover`](Self::cover). Dropping the kernel's entry detaches the mounts on it, in every namespace.
+    pub fn uncover(&mut self, directory: u64, name: &[u8]) {
+        self.caches.kernel_cache.release(directory, name);
+        self.gate.invalidate([Invalidation::Name {
+            directory,
+            name: name.into(),
+        }]);
+        self.invalidate_listing(directory);
+    }
+
+    /// Makes the kernel read a directory again, whose grafts have changed.
+    pub fn invalidate_listing(&mut self, inode: u64) {
+        let parents = self.caches.kernel_cache.parents(inode);
+        self.gate.invalidate([Invalidation::Listing { inode, parents }]);
     }
 
     pub(super) fn look_up_pinned(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

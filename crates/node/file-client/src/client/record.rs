@@ -277,9 +277,7 @@ impl Success<'_> {
             && let Some(name) = name
         {
             caches.kernel_cache.anchor(directory, name);
-            if sent.is_building {
-                caches.mount_paths.learn(directory, name, entry);
-            }
+            caches.mount_paths.learn(directory, name, entry);
             if mount_entries.len() < MOUNT_ENTRIES_MAX {
                 mount_entries.insert(entry.inode, (directory, name.into()));
             }

@@ -24,6 +24,7 @@ use super::shared::SharedObjects;
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::jail_of;
 use crate::session::error::SessionError;
+use crate::session::export::loan::Loan;
 use crate::session::export::{Export, node_directories};
 use crate::session::guests::Guests;
 use crate::session::reports::Reports;
@@ -37,6 +38,7 @@ const PATHS_MAX: usize = 256;
 pub(crate) struct Admission {
     number: u64,
     guard: Arc<Guard>,
+    loan: Arc<Loan>,
     files: Arc<FileService>,
     guests: Arc<Guests>,
     reports: Arc<Reports>,
@@ -54,6 +56,7 @@ impl Admission {
         Self {
             number,
             guard: Arc::clone(export.guard()),
+            loan: Arc::clone(export.confinement().loan()),
             files: Arc::clone(export.files()),
             guests: Arc::clone(guests),
             reports: Arc::clone(reports),
@@ -92,7 +95,8 @@ impl Admission {
         deputy: &Arc<DeputyEntry>,
         frame: &'a Frame,
     ) -> Result<Option<Cow<'a, [u8]>>, SessionError> {
-        if let Err(errno) = node_directories::check_paths(self.guard.view(), &self.files, deputy, frame) {
+        if let Err(errno) = node_directories::check_paths(&self.loan.resources(), &self.files, deputy, frame)
+        {
             return self.guests.replies().fail_pending(frame, errno).map(|()| None);
         }
         if !self.is_filtered() {

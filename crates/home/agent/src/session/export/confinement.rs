@@ -1,7 +1,6 @@
 //! Holds the isolation settings (`--hide`, `restrict = true` and so on) of one session, and reports denied
 //! requests to the user.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::chain::Chain;
@@ -10,7 +9,7 @@ use afield_linux::Pid;
 use afield_view::{Denial, Guard, TemporaryNames, View};
 
 use super::Export;
-use super::node_directories::Stamp;
+use super::loan::Loan;
 
 thread_local! {
     /// The first access denied while this thread serves its current request from a node. It is saved for
@@ -32,9 +31,7 @@ pub struct Confinement {
     /// The session to which these access rules apply. The number is the connection's `Arc` strong count when
     /// idle; a higher count means that the connection is in use.
     owner: Arc<OnceLock<(Weak<dyn Owner>, usize)>>,
-    stamp: Stamp,
-    /// Set once the volumes are known to belong to the directories in `stamp`.
-    pub(crate) owns_volumes: AtomicBool,
+    loan: Arc<Loan>,
 }
 
 impl Confinement {
@@ -48,19 +45,16 @@ impl Confinement {
         let record = |node: &str, denial| {
             DENIED.with_borrow_mut(|first| _ = first.get_or_insert((node.to_owned(), denial)))
         };
-        let stamp = Stamp::of(&view);
-        let guard = Guard::new(view, record).with_ownership(is_member, Arc::clone(temporary));
+        let guard = Guard::new(view.of_session(), record).with_ownership(is_member, Arc::clone(temporary));
         Self {
             guard: Arc::new(guard),
             owner,
-            stamp,
-            owns_volumes: AtomicBool::new(false),
+            loan: Arc::new(Loan::new(&view)),
         }
     }
 
-    /// Returns whether the files of home on which the sandbox's mounts depend are still the same.
-    pub(crate) fn is_current(&self) -> bool {
-        self.stamp == Stamp::of(self.view())
+    pub(crate) fn loan(&self) -> &Arc<Loan> {
+        &self.loan
     }
 
     /// Returns the file-system layers that enforce the rules.
@@ -99,9 +93,7 @@ impl Export {
     /// Device state cannot be moved. Even a guest with no device open may have loaded a driver, or may open a
     /// device later.
     pub(crate) fn device_obstacle(&self) -> Option<String> {
-        let View {
-            devices, resources, ..
-        } = self.view();
+        let (devices, resources) = (&self.view().devices, self.resources());
         if !resources.is_empty() {
             return Some(format!(
                 "its job is tied to node {} by {resources}",

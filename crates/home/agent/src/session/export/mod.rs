@@ -5,6 +5,7 @@
 
 pub(crate) mod confinement;
 pub(crate) mod delegation;
+pub(crate) mod loan;
 mod mounts;
 pub(crate) mod node_directories;
 mod volume_projects;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use afield_abi::mapped_files::MappedFiles;
 use afield_dial::mounts::MountSnapshot;
 use afield_file_service::files::FileService;
+use afield_link::resources::NodeResources;
 use afield_rpc::CallError;
 use afield_view::{Guard, View};
 
@@ -49,13 +51,19 @@ impl Export {
         }
     }
 
+    /// Returns what the present jobs use of the node, with their volumes.
+    pub fn resources(&self) -> Arc<NodeResources> {
+        self.confinement.loan().resources()
+    }
+
+    /// Returns the settings of [all jobs](View::of_session) that the session may serve.
     pub fn view(&self) -> &View {
         self.confinement.view()
     }
 
     /// Returns whether jobs can write to directories of the node.
     pub fn changes_node(&self) -> bool {
-        !self.view().resources.writable_directories().is_empty()
+        !self.resources().writable_directories().is_empty()
     }
 
     pub fn guard(&self) -> &Arc<Guard> {

@@ -13,6 +13,7 @@ use afield_confine::targets;
 use afield_file_service::files::FileService;
 use afield_link::frame::{Frame, Kind};
 use afield_link::identity::Anchor;
+use afield_link::resources::NodeResources;
 use afield_link::wire::{self, CallHeader, presentable};
 use afield_linux::Errno;
 use afield_view::View;
@@ -78,12 +79,11 @@ pub(crate) fn hidden_files(view: &View) -> impl Iterator<Item = String> {
 /// Fails if a forwarded call has a path that leads to hidden files. The node keeps such calls to itself, unless the path
 /// has a symbolic link at home that no guest has followed yet.
 pub(crate) fn check_paths(
-    view: &View,
+    resources: &NodeResources,
     files: &FileService,
     deputy: &DeputyEntry,
     frame: &Frame,
 ) -> Result<(), Errno> {
-    let resources = &view.resources;
     if resources.directories.is_empty() {
         return Ok(());
     }

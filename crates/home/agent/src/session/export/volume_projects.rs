@@ -1,6 +1,7 @@
 //! Tells a starting job which of its volumes are new, or were made for another directory.
 //!
-//! A session is not reused once a directory above a volume has been replaced, so only its first job waits for the node.
+//! A session's volumes are mounted anew once a directory above one has been replaced, so only the first job after that
+//! waits for the node.
 //!
 //! A volume records the inode number and birth time of the directory above it. Without birth times, as on
 //! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
@@ -8,7 +9,6 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use afield_link::resources::{Project, Volume, VolumeRequest};
 use afield_link::wire::presentable;
@@ -29,13 +29,14 @@ impl Export {
     }
 
     fn claim_volumes(&self) -> io::Result<Vec<String>> {
-        let confinement = &self.confinement;
-        let directories = confinement.view().resources.directories.iter();
-        let claims = directories
+        let (loan, resources) = (self.confinement.loan(), self.resources());
+        let claims = resources
+            .directories
+            .iter()
             .filter(|directory| directory.source.is_none())
             .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
             .collect::<io::Result<Vec<_>>>()?;
-        if claims.is_empty() || confinement.owns_volumes.load(Ordering::Acquire) {
+        if claims.is_empty() || loan.owns_volumes() {
             return Ok(Vec::new());
         }
 
@@ -57,9 +58,7 @@ impl Export {
                 )),
             }
         }
-        confinement
-            .owns_volumes
-            .store(warnings.is_empty(), Ordering::Release);
+        loan.set_owns_volumes(warnings.is_empty());
         Ok([warnings, news].concat())
     }
 }

@@ -126,7 +126,7 @@ impl Outages {
             )
         }));
 
-        let ours = self.export.view().resources.writable_directories();
+        let ours = self.export.resources().writable_directories();
         for other in fetcher.detached.lock().iter() {
             let overlaps = |ours: &&String| {
                 other

@@ -1,0 +1,92 @@
+//! Home's record of the node's directories that a session has, which its next job renews or replaces.
+
+use std::sync::Arc;
+
+use afield_link::resources::NodeResources;
+use afield_rpc::CallError;
+use afield_sync::{Mutex, rank};
+use afield_view::View;
+
+use super::Export;
+use super::node_directories::Stamp;
+
+#[derive(Debug, Default)]
+pub(crate) struct Loan {
+    /// Held during a renewal, so that jobs which start together replace the volumes once.
+    renewing: Mutex<(), rank::SessionTask>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    resources: Arc<NodeResources>,
+    /// `None` if home does not know what the sandbox has mounted.
+    stamp: Option<Stamp>,
+    /// Set once the volumes are known to belong to the directories in `stamp`.
+    owns_volumes: bool,
+}
+
+impl State {
+    fn new(view: &View) -> Self {
+        Self {
+            resources: Arc::new(view.resources.clone()),
+            stamp: Some(Stamp::of(view)),
+            owns_volumes: false,
+        }
+    }
+}
+
+impl Loan {
+    /// `view` is that of the session's first job.
+    pub(super) fn new(view: &View) -> Self {
+        Self {
+            renewing: Mutex::default(),
+            state: Mutex::new(State::new(view)),
+        }
+    }
+
+    /// Returns what the session's present jobs use of the node. Unlike the session's view, it has their volumes.
+    pub(crate) fn resources(&self) -> Arc<NodeResources> {
+        Arc::clone(&self.state.lock().resources)
+    }
+
+    pub(super) fn owns_volumes(&self) -> bool {
+        self.state.lock().owns_volumes
+    }
+
+    pub(super) fn set_owns_volumes(&self, owns_volumes: bool) {
+        self.state.lock().owns_volumes = owns_volumes;
+    }
+}
+
+impl Export {
+    /// Reserves the devices and directories of a job's `view` in this session. Returns false if the job needs a new one.
+    ///
+    /// If the session has other volumes, or home has replaced a directory above one, they are replaced, provided that
+    /// the session `is_vacant`.
+    pub(crate) fn renew_loan(
+        &self,
+        view: &View,
+        is_vacant: impl FnOnce() -> bool,
+    ) -> Result<bool, CallError> {
+        let (loan, node) = (self.confinement.loan(), self.link.node());
+        let _renewing = loan.renewing.lock();
+
+        let wanted = State::new(view);
+        let is_same = |state: &State| state.resources == wanted.resources && state.stamp == wanted.stamp;
+        let is_current = is_same(&loan.state.lock());
+        if is_current && node.renew_loan()? {
+            return Ok(true);
+        }
+        if !view.has_replaceable_volumes() || !is_vacant() {
+            return Ok(false);
+        }
+
+        loan.state.lock().stamp = None;
+        let is_replaced = node.replace_volumes(view.resources.directories.clone())?;
+        if is_replaced {
+            *loan.state.lock() = wanted;
+        }
+        Ok(is_replaced)
+    }
+}
