@@ -120,7 +120,13 @@ impl Connections {
         }
 
         let outdated = outdated.map(|session| session.link.number());
-        self.open(key, view, &request.place_name, environment, client, outdated)
+        let session = self.open(key, view, &request.place_name, environment, client, outdated)?;
+        debug_assert_eq!(
+            *session.export.resources(),
+            view.resources,
+            "the job would write to home's directories instead of its volumes"
+        );
+        Ok(session)
     }
 
     fn renew_loan(&self, session: &Session, view: &View) -> bool {

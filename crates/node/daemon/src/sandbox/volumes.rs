@@ -179,7 +179,7 @@ pub(super) fn serve_mounts(session: &Channel<(), OsString>) {
         };
         match clone::fork_with(libc::CLONE_NEWNS as u64, libc::SIGCHLD, None) {
             Ok(Pid::NONE) => send_mount(source.as_ref(), socket),
-            Ok(child) => _ = wait_for_exit(child),
+            Ok(child) => wait_for_exit(child),
             Err(_) => {}
         }
     }

@@ -50,6 +50,10 @@ impl MountPaths {
         }
     }
 
+    pub fn has_pinned(&self, directory: u64) -> bool {
+        self.pinned.contains_key(&directory)
+    }
+
     pub fn pinned(&self, directory: u64, name: &[u8]) -> Option<EntryReply> {
         self.pinned.get(&directory)?.get(name).copied()
     }

@@ -6,7 +6,7 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use afield_abi::fuse::{EntryReply, ROOT_INODE, ReplyHeader};
+use afield_abi::fuse::{EntryReply, ForgetOne, ROOT_INODE, ReplyHeader, edit_entries};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::invalidation::FOREVER_SECONDS;
 use zerocopy::FromBytes;
@@ -79,6 +79,24 @@ impl Client {
     pub fn invalidate_listing(&mut self, inode: u64) {
         let parents = self.caches.kernel_cache.parents(inode);
         self.gate.invalidate([Invalidation::Listing { inode, parents }]);
+    }
+
+    /// Leaves only the name of each entry in a `READDIRPLUS` reply with which home has replaced a pinned one. The kernel
+    /// would take it as the result of a lookup.
+    pub(super) fn hide_replacements(&mut self, directory: u64, body: &mut [u8]) {
+        let (paths, mut forgets) = (&self.caches.mount_paths, Vec::new());
+        if !paths.has_pinned(directory) {
+            return;
+        }
+
+        edit_entries(body, |entry, name| {
+            let inode = entry.inode;
+            if paths.pinned(directory, name).is_some_and(|it| it.inode != inode) {
+                forgets.push(ForgetOne { inode, lookups: 1 });
+                *entry = EntryReply::default();
+            }
+        });
+        self.send_forgets(&forgets);
     }
 
     pub(super) fn look_up_pinned(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

@@ -94,6 +94,9 @@ impl Client {
             return invalidations;
         }
 
+        if matches!(sent.effect, ReplyEffect::Listing) {
+            self.hide_replacements(inode, &mut reply.bytes[size_of::<ReplyHeader>()..]);
+        }
         let success = Success {
             sent,
             fresh: &fresh,
