@@ -94,6 +94,9 @@ impl Client {
             return invalidations;
         }
 
+        if matches!(sent.effect, ReplyEffect::Listing) {
+            self.hide_replacements(inode, &mut reply.bytes[size_of::<ReplyHeader>()..]);
+        }
         let success = Success {
             sent,
             fresh: &fresh,
@@ -280,9 +283,7 @@ impl Success<'_> {
             && let Some(name) = name
         {
             caches.kernel_cache.anchor(directory, name);
-            if sent.is_building {
-                caches.mount_paths.learn(directory, name, entry);
-            }
+            caches.mount_paths.learn(directory, name, entry);
             if mount_entries.len() < MOUNT_ENTRIES_MAX {
                 mount_entries.insert(entry.inode, (directory, name.into()));
             }
