@@ -18,7 +18,7 @@ use tracing::debug;
 
 use super::nodes::places;
 use super::{become_daemon, output};
-use crate::config::{Options, Settings};
+use crate::config::{Options, Settings, Source};
 use crate::failure::Failure;
 
 /// Runs the agent, the per-user daemon at home, until it is stopped or reaches its idle timeout.
@@ -60,6 +60,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
     AgentOptions {
         runtime: settings.runtime(),
         idle: Duration::from_secs(settings.idle_seconds_max.value),
+        outlasts_breaks: settings.idle_seconds_max.source == Source::Default,
         grace: Duration::from_secs(settings.grace_seconds.value),
         caches: settings.cache.value,
         caches_shared: settings.cache_shared.value,

@@ -43,6 +43,7 @@ mod threads;
 
 use std::collections::HashMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::process::Child;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -54,7 +55,7 @@ use afield_home_sys::thread::spawn;
 use afield_home_sys::{daemon, interrupt, signals};
 use afield_hub::Service;
 use afield_jobs::{Freezer, JobQueue};
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use afield_proto::runtime::RuntimeError;
 use afield_proto::runtime_lock::RuntimeLock;
 use afield_sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -72,6 +73,9 @@ pub use options::{ConfigError, Grants, KnownNodes, Loader, Options};
 
 /// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Lets tests shorten the default of `agent.idle_seconds_max`. Setting that would end resting sessions too.
+const DEFAULT_IDLE_TIME: Timer = Timer::new("idle-agent", Duration::MAX, Duration::from_secs(4));
 
 /// Minimum `RLIMIT_NOFILE` that the agent needs to start.
 const FILES_MIN: u64 = 256;
@@ -112,6 +116,8 @@ struct Agent {
     children: HashMap<Pid, Child>,
     /// The version of the access history that was last saved.
     saved_history_count: u64,
+    /// Whether the runtime directory has been removed since the agent was last busy, as at a logout.
+    is_forsaken: bool,
 }
 
 /// Runs the agent until it is stopped or reaches its idle timeout. The calling process should be
@@ -174,6 +180,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         presence,
         children: HashMap::new(),
         saved_history_count: 0,
+        is_forsaken: false,
     };
     agent.run_main_loop(&requests);
     agent.shut_down(requests);
@@ -251,8 +258,8 @@ impl Agent {
             let _ = connections.reload();
             let views_due = connections.end_unused_views();
             let instances_due = connections.instances.end_idle(&connections.sessions);
-            let idle_left = self.idle_left();
-            if idle_left == Some(Duration::ZERO) {
+            let mut idle_left = self.idle_left();
+            if idle_left.take_if(|left| left.is_zero()).is_some() && !self.stays_for_break() {
                 return tracing::info!("idle timeout: the agent is exiting");
             }
 
@@ -347,7 +354,9 @@ impl Agent {
     /// Recreates the agent's runtime directory and listening socket if they were removed. Otherwise new
     /// clients could not connect.
     fn restore_socket(&mut self) {
-        match self.presence.restore() {
+        let restored = self.presence.restore();
+        self.is_forsaken |= !matches!(restored, Ok(None));
+        match restored {
             Ok(Some(socket)) => match self.listener.listen(socket) {
                 Ok(()) => tracing::warn!("the agent's directory was removed and has been recreated"),
                 Err(error) => tracing::warn!("cannot accept clients on the recreated socket: {error}"),
@@ -367,11 +376,25 @@ impl Agent {
         }
     }
 
+    /// Returns whether the agent has resting sessions to stay for, although its idle time is over.
+    fn stays_for_break(&self) -> bool {
+        // After an upgrade, the next command would find an agent of the wrong version.
+        let is_installed = || std::fs::metadata("/proc/self/exe").is_ok_and(|program| program.nlink() > 0);
+        self.connections.configuration.current().outlasts_breaks
+            && !self.is_forsaken
+            && is_installed()
+            && self.connections.keep_only_resting()
+    }
+
     /// Returns the time left until the agent exits for being idle. While the agent is busy, returns the delay
     /// until the next check. Returns `None` if the idle timeout is disabled.
-    fn idle_left(&self) -> Option<Duration> {
+    fn idle_left(&mut self) -> Option<Duration> {
         let (connections, listener) = (&self.connections, &self.listener);
-        let idle = connections.configuration.current().idle;
+        let options = connections.configuration.current();
+        let idle = match options.outlasts_breaks {
+            true => options.idle.min(DEFAULT_IDLE_TIME.get()),
+            false => options.idle,
+        };
         if idle.is_zero() {
             return None;
         }
@@ -385,6 +408,7 @@ impl Agent {
             || listener.coordination_usage.in_use.load(Ordering::Acquire)
         {
             connections.activity.touch();
+            self.is_forsaken = false;
             // The agent is busy. Check again later; precision is not needed.
             return Some(idle.clamp(Duration::from_millis(100), Duration::from_secs(2)));
         }

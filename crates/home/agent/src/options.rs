@@ -19,6 +19,8 @@ pub struct Options {
     pub runtime: RuntimeDir,
     /// How long the agent keeps running without a job. Zero disables this timeout.
     pub idle: Duration,
+    /// Whether the agent stays beyond that time for sessions with the user's own nodes.
+    pub outlasts_breaks: bool,
     /// Arguments that make this executable run as a node on the home machine. An example is `["node",
     /// "--embedded-fd"]`. The agent appends the descriptor number of the node's socket to home.
     pub node_arguments: Vec<OsString>,

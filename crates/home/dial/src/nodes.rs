@@ -25,6 +25,7 @@ use afield_link::wire::{self, Hello, MountPoint, SessionRefusal, Welcome};
 use afield_link::{PROTOCOL, packets, platform};
 use afield_linux::arch::Platform;
 use afield_rpc::{BindError, endpoint};
+use afield_sync::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::time::{ClockId, clock_gettime};
 use thiserror::Error;
@@ -242,16 +243,22 @@ impl Dialer {
         session: SessionId,
         connect_time_max: Duration,
     ) -> Result<(SecureStream, Fingerprint), NodeError> {
+        let (mut socket, expected) = (self.reach)(connect_time_max)?;
+        self.ask_for(&mut socket, session)?;
+        self.secure(socket, expected)
+    }
+
+    /// Exchanges the preamble.
+    fn ask_for(&self, socket: &mut TcpStream, session: SessionId) -> Result<(), NodeError> {
         let node = || self.name.clone();
         let unreachable = |source| NodeError::Unreachable { node: node(), source };
-        let (mut socket, expected) = (self.reach)(connect_time_max)?;
         let local = socket.local_addr().map_err(unreachable)?;
         self.local.get_or_init(|| local);
 
         let limit = Some(HANDSHAKE_TIME_MAX);
         socket.set_read_timeout(limit).map_err(unreachable)?;
         socket.set_write_timeout(limit).map_err(unreachable)?;
-        preamble::exchange(&mut socket, session).map_err(|error| match error {
+        preamble::exchange(socket, session).map_err(|error| match error {
             PreambleError::Version {
                 theirs,
                 message: words,
@@ -270,7 +277,15 @@ impl Dialer {
             source => NodeError::NoPreamble { node: node(), source },
         })?;
         socket.set_read_timeout(None).map_err(unreachable)?;
-        socket.set_write_timeout(None).map_err(unreachable)?;
+        socket.set_write_timeout(None).map_err(unreachable)
+    }
+
+    fn secure(
+        &self,
+        socket: TcpStream,
+        expected: Option<Fingerprint>,
+    ) -> Result<(SecureStream, Fingerprint), NodeError> {
+        let node = || self.name.clone();
         let insecure = |source| NodeError::Insecure { node: node(), source };
         let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
         let secured = match secure::connect(socket, &self.identity, expected, deadline) {
@@ -391,6 +406,50 @@ pub fn connect(
         seen.get_or_init(|| address);
     }
     Ok((connection, making))
+}
+
+/// The outcome of [`resume`].
+pub enum Resumption {
+    Resumed,
+    /// The node no longer has the session. The connector's first connection is the one that has shown this.
+    Ended(Connector),
+}
+
+/// Gives a resting `link` a new connection from `reach`, which also serves its later reconnections.
+pub fn resume(
+    reach: Connector,
+    name: &str,
+    identity: Identity,
+    link: &Carrier,
+) -> Result<Resumption, NodeError> {
+    let way = Dialer::new(name, reach, identity);
+    let (mut socket, key) = (way.reach)(CONNECT_TIME_MAX)?;
+    match way.ask_for(&mut socket, link.session()) {
+        Err(NodeError::NoPreamble {
+            source: PreambleError::Unknown,
+            ..
+        }) => {
+            let (first, reach) = (<Mutex<_>>::new(Some((socket, key))), way.reach);
+            return Ok(Resumption::Ended(Box::new(move |time_max| {
+                let first = first.lock().take();
+                first.map_or_else(|| reach(time_max), Ok)
+            })));
+        }
+        other => other?,
+    }
+
+    let (mut first, mut refused_since) = (Some(way.secure(socket, key)?.0), None);
+    let is_resumed = link.resume(Box::new(move |session, deadline| match first.take() {
+        Some(stream) => Ok(Arc::new(stream)),
+        None => way.reconnect(session, deadline, &mut refused_since),
+    }));
+    match is_resumed {
+        true => Ok(Resumption::Resumed),
+        false => Err(NodeError::Protocol {
+            node: name.to_owned(),
+            source: LinkError::Closed,
+        }),
+    }
 }
 
 /// Connects to a node's coordination service, through which several homes share locks and messages. Returns a

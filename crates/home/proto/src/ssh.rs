@@ -105,7 +105,11 @@ pub fn connect_on_terminal(url: &str, connection: &Path) -> bool {
         .arg(connection)
         .args(Destination::of(url).arguments())
         .arg("true");
-    command.stdin(Stdio::null()).stdout(Stdio::null());
+    // The master stays for hours, and must not keep the user's directory busy.
+    command
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }
 

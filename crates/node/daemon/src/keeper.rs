@@ -45,7 +45,8 @@ const SYNC_PERIOD: Duration = Duration::from_secs(1);
 /// The silence after which unconfirmed writes are worth a message to the user.
 const LONG_SILENCE: Duration = Duration::from_secs(6);
 
-/// How long a session without work waits for home. Only its caches are lost, and its agent may be gone for good.
+/// How long a session without work waits for home, unless home has put the link to rest. Only its caches are lost, and its agent may
+/// be gone for good.
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The number of steps between two listings of the directory: while it has something or the session is new, and otherwise.
@@ -129,6 +130,7 @@ struct State {
     last_error: Option<io::ErrorKind>,
     /// Since when the session has had neither contact nor anything that home lacks.
     idle: Option<Instant>,
+    is_resting: bool,
     is_finished: bool,
 }
 
@@ -265,8 +267,19 @@ impl Keeper {
                 break;
             }
 
-            let is_idle =
-                self.silence().is_some() && state.lost.is_empty() && exits::are_complete(&self.context);
+            let is_resting = self
+                .context
+                .writer
+                .status()
+                .is_some_and(|status| status.is_resting);
+            if !std::mem::replace(&mut state.is_resting, is_resting) && is_resting {
+                afield_linux::process::release_freed_memory();
+            }
+
+            let is_idle = !is_resting
+                && self.silence().is_some()
+                && state.lost.is_empty()
+                && exits::are_complete(&self.context);
             state.idle = is_idle.then(|| state.idle.unwrap_or_else(Instant::now));
             if state
                 .idle

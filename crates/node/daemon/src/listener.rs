@@ -476,10 +476,29 @@ impl Daemon<'_> {
                     debug!("connection of {}: {error}", one.peer);
                 }
                 Ok(Some(preamble)) => {
-                    let PendingConnection { mut socket, peer, .. } = self.arriving.swap_remove(index);
+                    let PendingConnection {
+                        mut socket,
+                        peer,
+                        until,
+                        ..
+                    } = self.arriving.swap_remove(index);
                     if let Some(refusal) = self.refusal(&preamble) {
                         // The reply fits in the socket's empty send buffer.
-                        let _ = refusal.write(&mut socket);
+                        let is_sent = refusal.write(&mut socket).is_ok();
+                        // A home that has logged in to resume a session need not log in again for a new one.
+                        if is_sent
+                            && refusal == Answer::Unknown
+                            && self.options.admits_by_login
+                            && until > Instant::now()
+                        {
+                            let preamble = Vec::with_capacity(PREAMBLE_BYTES);
+                            self.arriving.push(PendingConnection {
+                                socket,
+                                peer,
+                                preamble,
+                                until,
+                            });
+                        }
                     } else if let Err(error) = socket.set_nonblocking(false) {
                         warn!("connection of {peer}: {error}");
                     } else if preamble.session.is_none()
@@ -658,6 +677,7 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
     }
     let bounds = afield_link::resume::Limits {
         grace: options.grace,
+        allows_rest: options.admits_by_login,
         ..Default::default()
     };
     let carrier = Carrier::begin_on_node(stream, bounds, session, deadline)?;

@@ -74,7 +74,7 @@ pub enum Answer {
     Accepted,
     /// The connection is refused permanently, for the given reason.
     Refused(String),
-    /// The session that home wants to resume is unknown to the node or has ended.
+    /// The session that home wants to resume is unknown to the node or has ended. Home may send another preamble.
     Unknown,
 }
 

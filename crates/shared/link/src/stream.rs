@@ -608,6 +608,14 @@ impl Writer {
         }
     }
 
+    /// Returns `None` for a socketpair.
+    pub fn carrier(&self) -> Option<&Carrier> {
+        match &*self.shared.socket {
+            Socket::Carried(carrier) => Some(carrier),
+            Socket::Unix(_) => None,
+        }
+    }
+
     /// Returns the link's connection state and statistics; `None` for a socketpair.
     pub fn status(&self) -> Option<Status> {
         match &*self.shared.socket {

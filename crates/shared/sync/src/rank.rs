@@ -90,6 +90,8 @@ ranks! {
     JobQueue,
     /// Held while a session is being established.
     Connecting,
+    /// Held while a session goes to rest or wakes.
+    SessionRest,
     Configuration,
     LoginWaiters,
     NodePool,

@@ -28,6 +28,32 @@ modes! {
 }
 
 #[test]
+fn a_session_outlasts_a_break() {
+    take_break("outlasts");
+}
+
+#[test]
+fn a_contained_session_outlasts_a_break() {
+    take_break("outlasts --contain");
+}
+
+#[test]
+fn a_resting_session_logs_in_only_for_a_job() {
+    take_break("reconnects");
+}
+
+#[test]
+fn a_break_has_limits() {
+    take_break("ends");
+}
+
+fn take_break(scenario: &str) {
+    let site = Site::open(Mode::EMBEDDED, None);
+    site.check(&format!("{}\n{scenario}", script!("bootstrap/breaks.sh")));
+    site.close();
+}
+
+#[test]
 fn a_quiet_login_shows_its_link_and_questions() {
     by_ssh(Mode::EMBEDDED, gated);
 }

@@ -105,6 +105,25 @@ impl Connections {
             .lock()
             .get(&key)
             .and_then(|slot| slot.session());
+        // A resting session has to be woken for the renewal, which may replace it.
+        if let Some(session) = &earlier
+            && view.is_pinned()
+            && session.rest.is_allowed()
+            && session.deaths.guest_count() == 0
+        {
+            let awake = self.open(
+                key.clone(),
+                view,
+                &request.place_name,
+                environment,
+                client.clone(),
+                None,
+            )?;
+            if !Arc::ptr_eq(&awake, session) {
+                return Ok(awake);
+            }
+        }
+
         let is_renewed = |session: &Session| self.usable(&key).is_some() && self.renew_loan(session);
         let outdated = earlier.filter(|session| view.is_pinned() && !is_renewed(session));
         if let Some(session) = outdated

@@ -1,6 +1,7 @@
 //! Opens sessions, and closes those that are no longer used. [`afield_dial`] makes the connections.
 
 mod activity;
+mod breaks;
 mod instances;
 mod load;
 mod loans;
@@ -18,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 
 use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
 use afield_dial::login::{Bootstrap, Login};
-use afield_dial::nodes::{self, Connection, NodeError};
+use afield_dial::nodes::{self, Connection, NodeError, Resumption};
 use afield_dial::pending_sessions::PendingSessions;
 use afield_file_service::coherence::Coherence;
 use afield_hub::EventQueue;
@@ -195,7 +196,29 @@ impl Connections {
         // Hold the lock while connecting, so that other callers wait for the result.
         let connecting = slot.connecting.lock();
 
-        if let Some(session) = &slot.session().filter(is_current).filter(is_live) {
+        let log_in = |prompt| {
+            let home = Identity::load_or_make(&self.options.key)?.fingerprint();
+            let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
+            Ok::<_, NodeError>(self.by_login(place, name, environment, home, waiters, prompt))
+        };
+        let earlier = slot.session().filter(is_current).filter(is_live);
+        let prompt = earlier
+            .as_ref()
+            .and_then(|it| it.outages.contact().prompt.get().cloned());
+        let (prompt, mut login) = (prompt.unwrap_or_default(), None);
+        // An agent that stays only for resting sessions would close this one as soon as it is awake.
+        let _busy = earlier
+            .as_ref()
+            .filter(|it| it.rest.is_resting())
+            .map(|_| self.activity.begin());
+        if let Some(session) = &earlier
+            && let Err(link) = session.rest.wake(session)
+            && let Resumption::Ended(connector) = self.resume(session, link, log_in(&prompt)?)?
+        {
+            login = Some(connector);
+        }
+
+        if let Some(session) = &earlier.filter(is_live) {
             if is_worth_keeping(session) {
                 // A client on a terminal then logs in, which resumes the session.
                 if !session.outages.contact().is_connected() {
@@ -208,16 +231,14 @@ impl Connections {
             session.deaths.retire(&SessionError::Abandoned);
         }
 
-        let prompt = Arc::default();
         let (connection, embedded, pending) = if *place == Place::Embedded {
             let (connection, embedded) = self.start_embedded(name, view)?;
             (connection, Some(embedded), None)
         } else {
             let identity = Identity::load_or_make(&self.options.key)?;
-            let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
             let connector = match place {
                 Place::Tcp { address, key } => nodes::by_address(address, name, Some(*key)),
-                _ => self.by_login(place, name, environment, identity.fingerprint(), waiters, &prompt),
+                _ => login.map_or_else(|| log_in(&prompt), Ok)?,
             };
             let (grace, pending) = (self.configuration.current().grace, &self.pending_sessions);
             let (connection, pending) = nodes::connect(
@@ -234,7 +255,11 @@ impl Connections {
         let session = self
             .begin_session(connection, place, name, embedded, view)
             .map_err(NodeError::Home)?;
-        session.outages.contact().prompt.get_or_init(|| prompt);
+        session
+            .outages
+            .contact()
+            .prompt
+            .get_or_init(|| Arc::clone(&prompt));
         if let Some(old) = slot.session().filter(|old| !is_current(old)) {
             self.set_aside(place, old);
         }
@@ -332,6 +357,9 @@ impl Connections {
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 
         session.export.attach(&session);
+        if let Some(time_max) = self.rest_time(place, view) {
+            session.rest.allow(time_max);
+        }
         let is_restricted = view.is_restricted() && self.would_restrict(&View::default(), place);
         session
             .outages

@@ -221,8 +221,9 @@ impl Connections {
             let phase = reusable.get(view).copied();
             let is_single_use = phase.is_none() && is_single_use(place, view);
             holds_allocation |= is_single_use;
-            // A launch command's node has its own idle timeout, and may be slow to allocate again.
-            let is_kept = matches!(place, Place::Shell(_))
+            // A launch command's node has its own idle timeout, and may be slow to allocate again. So has a resting session.
+            let is_kept = (matches!(place, Place::Shell(_))
+                || session.rest.is_resting() && !restricted.contains(place))
                 && phase.is_none()
                 && !is_single_use
                 && !session.guests.is_over();

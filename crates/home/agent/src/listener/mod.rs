@@ -524,6 +524,7 @@ impl Listener {
         let is_silent = |session: &Arc<Session>| {
             session.link.name() == request.place_name
                 && !session.guests.is_over()
+                && !session.rest.is_resting()
                 && !session.outages.contact().is_connected()
         };
         if request.supervisor.is_some()

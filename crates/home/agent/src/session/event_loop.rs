@@ -10,6 +10,7 @@ use super::guests::events::Event;
 use super::guests::poller::Ready;
 use super::parts::WeakPart;
 use super::reports::transfers;
+use super::rest::SETTLING_TIME;
 use super::{Session, SessionError, from_deputies, readers, requests};
 
 /// Interval between checks for deputies stopped by another process.
@@ -98,7 +99,7 @@ impl EventLoop {
             session,
             match session.deaths.guest_count() {
                 _ if session.guests.streams().is_unfinished() => UNFINISHED_PERIOD,
-                0 => TRIM_PERIOD,
+                0 => TRIM_PERIOD.min(SETTLING_TIME.get() / 2),
                 _ => WATCH_PERIOD,
             },
         )?;
@@ -129,10 +130,15 @@ impl EventLoop {
 
         if is_due(&mut self.metered, transfers::PERIOD) || session.guests.deputies().count() == 0 {
             session.reports.tick_transfers(session.outages.is_catching_up());
+            session.rest.check(session)?;
         }
         if is_due(&mut self.space_checked, SPACE_PERIOD) {
             session.guests.streams().recheck_files();
         }
+        if session.rest.is_resting() {
+            return Ok(());
+        }
+
         if is_due(&mut self.trimmed, TRIM_PERIOD) {
             session.export.files().tree.trim();
         }

@@ -109,6 +109,7 @@ impl Session {
     /// Call under the lock of the table, before entering a deputy.
     fn assert_owns(&self, entry: &DeputyEntry) {
         debug_assert!(!self.guests.is_over(), "nothing would dismiss the deputy");
+        debug_assert!(!self.rest.is_resting(), "nobody has woken the session");
         debug_assert_eq!(
             entry.life.get(Life::owner),
             Some(self.link.number()),

@@ -23,7 +23,7 @@
 //! 10. `peers`: a part's counterparts in the other sessions.
 //! 11. `error`, `parts`: the session's errors, and references to one of its parts.
 //!
-//! The other modules see the whole session. `wiring` builds it, and `start` and `joining` add deputies to it. The dispatchers call
+//! The other modules see the whole session. `wiring` builds it, `start` and `joining` add deputies to it, and `rest` keeps it through a break. The dispatchers call
 //! the parts in the right order: `requests` and `server` for the node's frames, `event_loop` and `from_deputies` for those of
 //! deputies.
 //!
@@ -52,6 +52,7 @@ mod piggyback;
 pub(crate) mod readers;
 pub(crate) mod reports;
 pub(crate) mod requests;
+mod rest;
 mod roles;
 mod server;
 pub(crate) mod start;
@@ -77,6 +78,7 @@ use self::writes::Writes;
 
 pub(crate) use self::error::JoinError;
 pub use self::error::SessionError;
+pub(crate) use self::rest::Rest;
 
 /// The session with one node, and the state of the jobs that run there.
 ///
@@ -96,6 +98,7 @@ pub struct Session {
     pub(crate) writes: Arc<Writes>,
     pub(crate) files: Arc<FileRequests>,
     pub(crate) calls: Arc<Calls>,
+    pub(crate) rest: Rest,
 }
 
 macro_rules! has_parts {

@@ -19,6 +19,7 @@ pub(crate) fn start(session: &Arc<Session>, count: usize) -> io::Result<()> {
         let name = format!("link {}", threads.load(Ordering::Relaxed));
         spawn(&name, move || requests::read_link(&reading))?;
         threads.fetch_add(1, Ordering::Relaxed);
+        session.export.confinement().note_thread();
     }
     Ok(())
 }

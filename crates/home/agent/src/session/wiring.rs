@@ -154,6 +154,7 @@ impl Session {
             calls,
             turns: SharedReader::new(reader)?,
             reader_count: AtomicUsize::new(0),
+            rest: Default::default(),
         })
     }
 }

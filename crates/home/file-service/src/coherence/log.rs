@@ -108,6 +108,11 @@ impl InvalidationLog {
         self.sent < end.get()
     }
 
+    /// Returns whether so many changes are unsent that they should not wait for the next frame. A few more might not fit into one.
+    pub fn has_backlog(&self, end: &NextSequence) -> bool {
+        end.get() - self.sent > ENTRIES_MAX.get() as u64 / 64
+    }
+
     /// Appends to `payload` the file cache invalidations that the node has not been sent yet, and marks them
     /// as sent.
     pub fn take_pending(&mut self, end: &NextSequence, payload: &mut Vec<u8>) {

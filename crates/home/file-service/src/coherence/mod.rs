@@ -213,9 +213,19 @@ struct Listener {
     unseen: Option<unseen::UnseenChanges>,
     /// A callback that sends the pending file cache invalidations to this node.
     notifier: Option<Notifier>,
+    /// Whether the node has no guests, so that invalidations can wait for the next frame.
+    is_resting: bool,
 }
 
 impl Listener {
+    /// Returns whether something has to be sent without waiting for a frame.
+    fn has_news(&self) -> bool {
+        match self.is_resting {
+            true => self.log.has_backlog(&self.end),
+            false => self.log.has_pending(&self.end) || self.has_recall,
+        }
+    }
+
     /// Queues a cache invalidation for the node, converting a changed file name into the one that guests see.
     /// If the name is hidden from guests, only its directory's attributes are invalidated.
     fn report(&mut self, change: Change<'_>) {
@@ -829,7 +839,7 @@ fn watch(ready: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
             let mut state = coherence.lock();
             coherence.drain(&mut state);
             let all = state.listeners.values();
-            all.filter(|listener| listener.log.has_pending(&listener.end) || listener.has_recall)
+            all.filter(|listener| listener.has_news())
                 .filter_map(|listener| listener.notifier.clone())
                 .collect()
         };

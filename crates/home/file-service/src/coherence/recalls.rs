@@ -22,6 +22,8 @@ struct State {
     epoch: u64,
     /// If a recall is unanswered, the time at which others stop waiting.
     deadline: Option<Instant>,
+    /// Whether the node has been given anything in this epoch.
+    is_holding: bool,
 }
 
 /// One node's delegations.
@@ -109,13 +111,23 @@ impl Delegations {
             return false;
         }
         *grant = Some(self.grant());
+        self.state.lock().is_holding = true;
         true
+    }
+
+    /// Recalls whatever the node holds, without waiting. Returns whether it holds nothing.
+    pub(crate) fn recall_all(self: &Arc<Self>) -> bool {
+        let is_holding = self.state.lock().is_holding;
+        if is_holding {
+            self.grant().recall();
+        }
+        !is_holding
     }
 
     /// Records that the node has returned its files, or is gone.
     pub(crate) fn take_back(&self) {
         let mut state = self.state.lock();
-        state.deadline = None;
+        (state.deadline, state.is_holding) = (None, false);
         state.epoch += 1;
         self.returned.notify_all();
     }

@@ -41,6 +41,7 @@ impl Coherence {
                 has_recall: false,
                 unseen: None,
                 notifier: None,
+                is_resting: false,
             },
         );
         Subscription {
@@ -483,6 +484,23 @@ impl Subscription {
     pub fn set_notifier(&self, teller: impl Fn() + Send + Sync + 'static) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
             listener.notifier = Some(Arc::new(teller));
+        }
+    }
+
+    /// Holds invalidations back until the next frame, and stops polling the writable directories. Returns the IDs of those, which
+    /// must be [tracked](Self::track_writable) again or invalidated before a guest starts.
+    pub(crate) fn rest(&self) -> Vec<u64> {
+        let mut state = self.coherence.lock();
+        let Some(listener) = state.listeners.get_mut(&self.number) else {
+            return Vec::new();
+        };
+        listener.is_resting = true;
+        listener.writable_directories.take_all()
+    }
+
+    pub(crate) fn wake(&self) {
+        if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
+            listener.is_resting = false;
         }
     }
 

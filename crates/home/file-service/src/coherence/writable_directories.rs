@@ -52,6 +52,11 @@ impl WritableDirectories {
         self.0.retain(|(known, ..)| *known != inode);
     }
 
+    /// Removes and returns all directories.
+    pub fn take_all(&mut self) -> Vec<u64> {
+        self.0.drain(..).map(|(inode, ..)| inode).collect()
+    }
+
     /// Removes and returns the directories that have become immutable.
     pub fn take_immutable(&mut self) -> Vec<u64> {
         let closed = self

@@ -32,6 +32,10 @@ impl OtherNames {
         self.names.iter().map(|(_, name)| &**name)
     }
 
+    pub(super) fn to_vec(&self) -> Vec<(u64, CString)> {
+        self.names.iter().cloned().collect()
+    }
+
     pub(super) fn remove(&mut self, place: (u64, &CStr)) {
         self.names.retain(|(parent, name)| (*parent, &**name) != place);
     }

@@ -67,6 +67,7 @@ mod post_op;
 pub mod prefetch;
 pub(crate) mod quiet;
 mod quota_groups;
+mod rest;
 mod retained;
 pub mod rights;
 mod shared;
@@ -116,6 +117,7 @@ pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, st
 pub use names::Names;
 pub use open::{Offer, OpenFiles, formats_for_node};
 use post_op::PostOp;
+pub use rest::ReleasedFiles;
 pub use sys::ofd_lock;
 pub use tree::{Occupancy, ShownFile, Tree};
 pub use working_directory::{StartPaths, WorkingDirectoryPin};

@@ -187,6 +187,9 @@ impl Shared {
                     }
                     Ok(()) => self.pump(&mut inner),
                 }
+                if inner.awaits_contact {
+                    self.space_available.notify_all();
+                }
                 // The maintenance thread is still sleeping until the previous, later deadline.
                 if inner.core.next_timeout() < until {
                     self.wake();

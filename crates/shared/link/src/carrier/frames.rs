@@ -82,6 +82,9 @@ impl Carrier {
             if inner.core.has_capacity(class, length) {
                 break;
             }
+            if self.shared.end_if_stranded(&mut inner) {
+                continue;
+            }
             inner = self.shared.wait_for_capacity(inner, None);
             waited = true;
         }
@@ -187,6 +190,8 @@ impl Carrier {
                 inner.core.send(piggyback_class(kind), kind, id, &[payload])?;
             }
             self.shared.pump(&mut inner);
+        } else {
+            self.shared.end_if_stranded(&mut inner);
         }
         Ok(has_room && inner.core.congestion().is_none_or(|link| link.room_bytes > 0))
     }

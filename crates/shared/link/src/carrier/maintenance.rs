@@ -43,15 +43,23 @@ impl Shared {
             back_off: BACK_OFF_FIRST,
         });
         loop {
-            let up = {
-                let inner = self.lock();
+            let (offered, wants_connection) = {
+                let mut inner = self.lock();
                 if self.is_done(&inner) {
                     break;
                 }
-                inner.stream.is_some()
+                (inner.dial.take(), inner.wants_connection())
             };
-            match &mut dialler {
-                Some(dialler) if !up && dialler.next <= Instant::now() => self.redial(dialler),
+            match (&mut dialler, offered) {
+                (Some(dialler), Some(dial)) => {
+                    dialler.dial = dial;
+                    self.redial(dialler);
+                    self.lock().awaits_contact = false;
+                    self.space_available.notify_all();
+                }
+                (Some(dialler), None) if wants_connection && dialler.next <= Instant::now() => {
+                    self.redial(dialler)
+                }
                 _ => self.wait(dialler.as_ref()),
             }
         }
@@ -89,7 +97,7 @@ impl Shared {
             }
             let core = inner.core.next_timeout().map(|at| self.began + at);
             let redial = dialler
-                .filter(|_| inner.stream.is_none())
+                .filter(|_| inner.wants_connection())
                 .map(|dialler| dialler.next);
             // The threads that read frames usually take the acknowledgements, but may all be busy.
             inner.awaits_acknowledgements = inner.core.is_throttled();
@@ -131,7 +139,7 @@ impl Shared {
         }
     }
 
-    fn tick(&self) {
+    pub(super) fn tick(&self) {
         let mut inner = self.lock();
         if inner.close_reason.is_some() {
             return;
@@ -147,6 +155,9 @@ impl Shared {
             Timeout::Lost => {
                 let silence = inner.core.limits().silence_max.as_secs_f32();
                 self.drop_connection(&mut inner, format!("nothing received for {silence} s"));
+            }
+            Timeout::Dead if inner.core.is_resting() => {
+                self.end(&mut inner, CloseReason::Dead("it was idle".to_owned()))
             }
             Timeout::Dead => {
                 let grace = inner.core.limits().grace.as_secs_f32();

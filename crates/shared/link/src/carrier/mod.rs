@@ -19,6 +19,7 @@ mod connection;
 mod frames;
 mod handshake;
 mod maintenance;
+mod rest;
 #[cfg(test)]
 mod tests;
 
@@ -103,7 +104,9 @@ pub struct Status {
     pub cause: Option<String>,
     /// Whether reconnecting waits for the user to log in.
     pub needs_login: bool,
-    /// Time since data last arrived. A reachable peer sends at least once per [`Limits::ping_interval`].
+    /// Whether the link [rests](Carrier::rest).
+    pub is_resting: bool,
+    /// Time since data last arrived. A reachable peer sends at least once per [`Limits::ping_interval`]. Zero during a rest.
     pub silent: Duration,
     /// Smoothed and minimum round-trip time.
     pub round_trip: Option<(Duration, Duration)>,
@@ -178,8 +181,12 @@ struct Inner {
     /// Deadline for notifying the peer, if this end is closing the home-node session.
     closing_until: Option<Instant>,
     /// The callback with which home reconnects to the node. It is stored here until the link's background
-    /// thread starts and takes it.
+    /// thread takes it.
     dial: Option<Dial>,
+    /// Whether a lost connection is replaced without being asked for.
+    redials: bool,
+    /// Whether a thread waits for a pong or for the next attempt to reconnect. `space_available` wakes it.
+    awaits_contact: bool,
     /// Whether the thread that runs the link's timers and reconnects has been started.
     maintenance_started: bool,
     finished: bool,
@@ -263,6 +270,8 @@ impl Carrier {
                     signalled: false,
                     closing_until: None,
                     dial,
+                    redials: true,
+                    awaits_contact: false,
                     maintenance_started: false,
                     finished: false,
                     disconnect_reason: String::new(),
@@ -336,6 +345,7 @@ impl Carrier {
             down,
             cause: down.map(|_| inner.disconnect_reason.clone()),
             needs_login: down.is_some() && inner.needs_login,
+            is_resting: inner.core.is_resting(),
             silent: inner.core.silent(now),
             round_trip: inner.core.round_trip(),
             round_trip_count: inner.core.round_trip_count(),

@@ -56,6 +56,8 @@ pub enum ControlRecord {
     Pong(u64),
     /// The peer is closing the home-node session.
     Close,
+    /// The peer suspends keepalive for at most this many seconds.
+    Rest(u64),
 }
 
 impl Inbox {
@@ -208,6 +210,7 @@ impl Inbox {
             RecordKind::Ping => Some(ControlRecord::Ping(head.number())),
             RecordKind::Pong => Some(ControlRecord::Pong(head.number())),
             RecordKind::Close => Some(ControlRecord::Close),
+            RecordKind::Rest => Some(ControlRecord::Rest(head.number())),
         };
         hear(head.received(), heard)
     }

@@ -70,11 +70,16 @@ impl Keepalive {
 
     /// Resets the timers for a new connection.
     pub fn start(&mut self, now: Time) {
+        self.restart_timers(now);
+        // The new connection may take a different route.
+        self.count = 0;
+    }
+
+    /// Makes a ping due, and forgets the silence so far.
+    pub fn restart_timers(&mut self, now: Time) {
         self.last_received = now;
         self.ping_next = now;
         self.outstanding_ping = None;
-        // The new connection may take a different route.
-        self.count = 0;
     }
 
     /// Records that data arrived from the peer.

@@ -12,6 +12,7 @@
 //!   [`Core::set_time`].
 //! * Output: [`Core::transmit`] and [`Core::transmitted`] for bytes, [`Core::next_frame`] for frames,
 //!   [`Core::phase`].
+//! * Breaks: [`Core::rest`] suspends keepalive at both ends, until [`Core::wake`] or a new connection. Frames still travel.
 //!
 //! An error means that the peer violated the protocol, and is fatal to the session.
 //!
@@ -52,6 +53,9 @@ pub const SLICES: usize = 8;
 
 /// Maximum total size of the flow-control and keepalive messages waiting to be sent to the peer.
 const CONTROL_BYTES_MAX: usize = 4 << 10;
+
+/// The longest [rest](Core::rest).
+pub const REST_TIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// Determines which frames an outgoing frame may overtake in the link's send queues, and which may overtake
 /// it.
@@ -104,6 +108,8 @@ pub struct Limits {
     pub silence_max: Duration,
     /// How long home and the node may stay disconnected before they give up reconnecting.
     pub grace: Duration,
+    /// Whether the peer may put the link to [rest](Core::rest).
+    pub allows_rest: bool,
 }
 
 impl Default for Limits {
@@ -120,6 +126,7 @@ impl Default for Limits {
             ping_interval: Duration::from_secs(2),
             silence_max: Duration::from_secs(7),
             grace: Duration::from_secs(60),
+            allows_rest: false,
         }
     }
 }
@@ -224,6 +231,8 @@ pub struct Core {
     closing: u8,
     /// The size up to which the send queues accept frames regardless of their own limits.
     spool_bytes: usize,
+    /// If the link rests, the time at which the session ends.
+    rest_end: Option<Time>,
     traffic: Traffic,
 }
 
@@ -240,6 +249,7 @@ impl Core {
             control_sent: 0,
             closing: 0,
             spool_bytes: 0,
+            rest_end: None,
             traffic: Traffic::default(),
             limits,
         }
@@ -306,9 +316,36 @@ impl Core {
         self.keepalive.count()
     }
 
-    /// Returns the time since data last arrived from the peer, on any connection.
+    /// Returns the time since data last arrived from the peer, on any connection. A rest does not count.
     pub fn silent(&self, now: Time) -> Duration {
-        self.keepalive.silent(now)
+        match self.is_resting() {
+            true => Duration::ZERO,
+            false => self.keepalive.silent(now),
+        }
+    }
+
+    pub fn is_resting(&self) -> bool {
+        self.rest_end.is_some()
+    }
+
+    /// Stops the pings of both ends, which then do not take silence for a lost connection. Unless the link is woken within
+    /// `time_max`, the session ends. Only home calls this.
+    pub fn rest(&mut self, now: Time, time_max: Duration) {
+        self.begin_rest(now, time_max);
+        if self.phase == Phase::Up {
+            self.queue_control(RecordKind::Rest, time_max.as_secs());
+        }
+    }
+
+    fn begin_rest(&mut self, now: Time, time_max: Duration) {
+        self.rest_end = Some(now + time_max.min(REST_TIME_MAX));
+        self.outbox.trim();
+    }
+
+    /// Ends any rest, and makes a ping due. The ping wakes the peer.
+    pub fn wake(&mut self, now: Time) {
+        self.rest_end = None;
+        self.keepalive.restart_timers(now);
     }
 
     /// Returns the total number of incoming and outgoing bytes buffered at the local end of the link.
@@ -333,6 +370,7 @@ impl Core {
         self.set_time(now);
         self.outbox.restart(agreed.received, agreed.window)?;
         self.keepalive.start(now);
+        self.rest_end = None;
         self.phase = Phase::Up;
         self.epoch = agreed.epoch;
         if agreed.epoch > ConnectionParameters::EPOCH_FIRST {
@@ -417,10 +455,11 @@ impl Core {
             outbox,
             keepalive: pulse,
             inbox,
+            limits,
             ..
         } = self;
         let mut closed = false;
-        let mut ping = None;
+        let (mut ping, mut rest) = (None, None);
         inbox.receive(bytes, |received, heard| {
             if closed {
                 return Err(ProtocolError::Record("after its last"));
@@ -436,13 +475,22 @@ impl Core {
                 }
                 Some(ControlRecord::Close) => closed = true,
                 // Answer only the latest ping; the peer no longer waits for earlier ones.
-                Some(ControlRecord::Ping(number)) => ping = Some(number),
+                Some(ControlRecord::Ping(number)) => (ping, rest) = (Some(number), None),
+                Some(ControlRecord::Rest(seconds)) if limits.allows_rest => rest = Some(seconds),
+                Some(ControlRecord::Rest(_)) => return Err(ProtocolError::Record("that asks for a rest")),
             }
             Ok(())
         })?;
         if let Some(number) = ping {
             self.keepalive.handle_ping(number, now);
             self.queue_control(RecordKind::Pong, number);
+            // The end that has asked for the rest may still get a ping from before it.
+            if self.limits.allows_rest && self.is_resting() {
+                self.wake(now);
+            }
+        }
+        if let Some(seconds) = rest {
+            self.begin_rest(now, Duration::from_secs(seconds));
         }
         if closed {
             self.phase = Phase::Closed;
@@ -471,8 +519,8 @@ impl Core {
     /// the home-node session has ended.
     pub fn next_timeout(&self) -> Option<Time> {
         match self.phase {
-            Phase::Up => Some(self.keepalive.next()),
-            Phase::Down(since) => Some(since + self.limits.grace),
+            Phase::Up => Some(self.rest_end.unwrap_or(self.keepalive.next())),
+            Phase::Down(since) => Some((since + self.limits.grace).min(self.rest_end.unwrap_or(Time::MAX))),
             Phase::Closed | Phase::Dead => None,
         }
     }
@@ -491,6 +539,11 @@ impl Core {
     /// up waiting for a reconnection.
     pub fn handle_timeout(&mut self, now: Time) -> Timeout {
         match self.phase {
+            Phase::Up | Phase::Down(_) if self.rest_end.is_some_and(|end| now >= end) => {
+                self.phase = Phase::Dead;
+                return Timeout::Dead;
+            }
+            Phase::Up if self.is_resting() => {}
             Phase::Up => match self.keepalive.due(now) {
                 Due::Nothing => {}
                 Due::Lost => return Timeout::Lost,

@@ -42,6 +42,8 @@ pub enum RecordKind {
     Pong = 4,
     /// Closes the home-node session cleanly; no records follow.
     Close = 5,
+    /// Suspends keepalive until the sender's next ping. The session ends if none comes within `number` seconds.
+    Rest = 6,
 }
 
 /// The header that precedes each frame fragment or control message on a connection.
@@ -86,6 +88,7 @@ impl Head {
             3 => RecordKind::Ping,
             4 => RecordKind::Pong,
             5 => RecordKind::Close,
+            6 => RecordKind::Rest,
             _ => return Err(ProtocolError::Record("of unknown kind")),
         };
         let sound = match kind {

@@ -31,6 +31,12 @@ pub fn keep_freed_memory() {
     }
 }
 
+/// Returns the memory that `malloc` has [kept](keep_freed_memory) to the kernel.
+pub fn release_freed_memory() {
+    // SAFETY: `malloc_trim` takes only an integer.
+    unsafe { libc::malloc_trim(0) };
+}
+
 /// Creates a non-blocking, close-on-exec signalfd for `signals` (bit `n - 1` for signal `n`).
 pub fn signal_descriptor(signals: u64) -> io::Result<OwnedFd> {
     // SAFETY: the kernel's signal set is one 64-bit word.

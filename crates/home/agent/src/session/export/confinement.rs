@@ -1,7 +1,7 @@
 //! Holds the isolation settings (`--hide`, `restrict = true` and so on) of one session, and reports denied
 //! requests to the user.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::chain::Chain;
@@ -32,6 +32,8 @@ pub struct Confinement {
     /// The session to which these access rules apply. The number is the connection's `Arc` strong count when
     /// idle; a higher count means that the connection is in use.
     owner: Arc<OnceLock<(Weak<dyn Owner>, usize)>>,
+    /// The references of the threads that the session has started since.
+    later_threads: AtomicUsize,
     stamp: Stamp,
     /// Set once the volumes are known to belong to the directories in `stamp`.
     pub(crate) owns_volumes: AtomicBool,
@@ -53,6 +55,7 @@ impl Confinement {
         Self {
             guard: Arc::new(guard),
             owner,
+            later_threads: AtomicUsize::new(0),
             stamp,
             owns_volumes: AtomicBool::new(false),
         }
@@ -75,9 +78,17 @@ impl Confinement {
     /// Returns whether `session`, a connection to a node, is in use, judging by its `Arc` strong count. For
     /// example, a migration in progress holds an extra reference.
     pub(crate) fn is_borrowed(&self, session: &Arc<impl Owner>) -> bool {
+        let later = self.later_threads.load(Ordering::Acquire);
         self.owner
             .get()
-            .is_none_or(|(_, idle)| afield_sync::reference_count(session) > *idle)
+            .is_none_or(|(_, idle)| afield_sync::reference_count(session) > *idle + later)
+    }
+
+    /// Records a thread that refers to the session until its end, and so is no sign of use.
+    pub(crate) fn note_thread(&self) {
+        if self.owner.get().is_some() {
+            self.later_threads.fetch_add(1, Ordering::Release);
+        }
     }
 }
 

@@ -297,7 +297,7 @@ impl Reachability {
 }
 
 pub(crate) fn is_without_contact(status: &Status) -> bool {
-    status.silent >= SILENCE_MAX || status.down.is_some_and(|down| down >= DOWN_MAX)
+    status.silent >= SILENCE_MAX || !status.is_resting && status.down.is_some_and(|down| down >= DOWN_MAX)
 }
 
 fn is_up(link: &Writer) -> bool {

@@ -11,9 +11,10 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
+use afield_abi::fuse::ROOT_INODE;
 use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags, Statx};
 use rustix::io::Errno;
@@ -150,6 +151,23 @@ impl InodeTable {
         self.candidates(u64::MAX)
             .iter()
             .for_each(|(_, inode)| inode.close());
+    }
+
+    /// Closes every descriptor but the root's. Returns the inodes that [`evict_all`](Self::evict_all) would have spared.
+    pub fn close_all(&self) -> Vec<Weak<Inode>> {
+        let mut inodes = Vec::new();
+        for shard in &self.by_id {
+            inodes.extend(
+                shard
+                    .read()
+                    .values()
+                    .filter(|inode| inode.id != ROOT_INODE)
+                    .cloned(),
+            );
+        }
+
+        inodes.retain(|inode| inode.take_descriptor().is_some() && !inode.is_evictable());
+        inodes.iter().map(Arc::downgrade).collect()
     }
 
     pub fn open_count(&self) -> usize {

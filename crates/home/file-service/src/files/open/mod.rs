@@ -169,6 +169,20 @@ impl OpenFiles {
         }
     }
 
+    /// Closes the files behind all handles that the node keeps for reuse. Returns whether none stays open.
+    pub(super) fn suspend_all(&self) -> bool {
+        let table = self.handles.table.read();
+        let open_files = table.iter().filter_map(|(handle, slot)| match slot {
+            Slot::Open(open) => Some((*handle, open.clone())),
+            Slot::Suspended(_) => None,
+        });
+        let open_files: Vec<_> = open_files.collect();
+        drop(table);
+
+        open_files.iter().all(|(_, open)| open.is_cached_reader())
+            && (open_files.iter()).all(|(handle, open)| self.handles.suspend(*handle, open).is_ok())
+    }
+
     /// Closes all open files and directories and releases their locks. Call when the node is gone.
     pub fn close_all(&self) {
         self.cache

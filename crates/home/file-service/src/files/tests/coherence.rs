@@ -184,6 +184,31 @@ fn is_open(path: &std::path::Path) -> bool {
 }
 
 #[test]
+fn a_rest_closes_all_files_and_withdraws_those_that_are_gone_afterwards() {
+    let client = caching_client();
+    run_external(&client, "mkdir d; echo kept > d/kept; echo moved > moved");
+    let (kept, moved) = (client.inode("d/kept"), client.inode("moved"));
+    let handle = client.open(kept, libc::O_RDONLY).unwrap().handle;
+    client.open(moved, libc::O_RDONLY).unwrap();
+
+    let writer = client.open(kept, libc::O_RDWR).unwrap();
+    assert!(client.service.rest().is_none());
+    client.release(kept, writer.handle);
+    let released = client.service.rest().unwrap();
+    assert_eq!(client.service.tree.inodes.open_count(), 1, "only the root");
+    assert!(!is_open(&client.path("d/kept")));
+
+    run_external(&client, "mv moved elsewhere");
+    assert!(invalidations(&client).contains(&format!("{ROOT_INODE}/moved")));
+    client.service.wake(released);
+    assert_eq!(invalidations(&client), [format!("{moved} contents")]);
+
+    // The node may have opened the file without asking.
+    run_external(&client, "rm d/kept");
+    assert_eq!(client.read(kept, handle, 0, 10).unwrap(), b"kept\n");
+}
+
+#[test]
 fn idle_handles_are_closed_but_remain_usable() {
     let client = caching_client();
     test_support::write(&client.path("file"), "text");

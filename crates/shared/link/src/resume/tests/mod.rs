@@ -1,4 +1,5 @@
 mod lanes;
+mod rest;
 mod simulation;
 mod simulator;
 mod slow_links;

@@ -31,6 +31,7 @@ fn limits_of(random: &mut fastrand::Rng) -> Limits {
         ping_interval: Duration::from_millis(100),
         silence_max: Duration::from_millis(350),
         grace: Duration::from_secs(4),
+        allows_rest: false,
     }
 }
 
