@@ -1,6 +1,6 @@
 //! Establishes connections to nodes.
 
-use std::io;
+use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -13,11 +13,11 @@ use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
 use afield_link::devices::DeviceRequest;
 use afield_link::frame::Kind;
 use afield_link::invitation::{self, Invitation};
-use afield_link::preamble::{self, PreambleError, SessionId};
+use afield_link::preamble::{self, Preamble, PreambleError, SessionId};
 use afield_link::resources::NodeResources;
 use afield_link::resume::Limits;
 use afield_link::secure::files::FileError;
-use afield_link::secure::{self, Fingerprint, Identity, SecureError, SecureStream};
+use afield_link::secure::{ClientHandshake, Fingerprint, Identity, SecureError, SecureStream};
 use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
 use afield_link::upgrade::{self, Side};
 use afield_link::wall_clock::{Skew, now_ms};
@@ -210,6 +210,8 @@ struct Dialer {
     name: String,
     reach: Connector,
     identity: Identity,
+    /// Whether the daemon is a copy of this program, as after a login. It then accepts the preamble of a new session.
+    is_same_program: bool,
     /// Home's address on the first connection.
     local: OnceLock<SocketAddr>,
     /// That address as the node has seen it.
@@ -222,6 +224,7 @@ impl Dialer {
             name: name.to_owned(),
             reach,
             identity,
+            is_same_program: false,
             local: OnceLock::new(),
             seen: Arc::default(),
         }
@@ -244,12 +247,37 @@ impl Dialer {
         connect_time_max: Duration,
     ) -> Result<(SecureStream, Fingerprint), NodeError> {
         let (mut socket, expected) = (self.reach)(connect_time_max)?;
-        self.ask_for(&mut socket, session)?;
-        self.secure(socket, expected)
+        let mut handshake = self.prepare(expected)?;
+        let mut first = Preamble::new(session).encode().to_vec();
+        // A refusal could get lost if the node closes a connection with unread data.
+        if self.is_same_program && session.is_none() {
+            handshake
+                .take_first(&mut first)
+                .map_err(|error| self.insecure(error.into()))?;
+        }
+
+        self.greet(&mut socket, &first)?;
+        self.secure(socket, handshake)
     }
 
-    /// Exchanges the preamble.
-    fn ask_for(&self, socket: &mut TcpStream, session: SessionId) -> Result<(), NodeError> {
+    fn prepare(&self, expected: Option<Fingerprint>) -> Result<ClientHandshake, NodeError> {
+        ClientHandshake::new(&self.identity, expected).map_err(|source| self.insecure(source))
+    }
+
+    fn insecure(&self, source: SecureError) -> NodeError {
+        let node = self.name.clone();
+        match source {
+            SecureError::OtherKey { found, expected } => NodeError::KeyMismatch {
+                node,
+                found,
+                expected,
+            },
+            source => NodeError::Insecure { node, source },
+        }
+    }
+
+    /// Sends `first`, which begins with a preamble, and reads the answer to that.
+    fn greet(&self, socket: &mut TcpStream, first: &[u8]) -> Result<(), NodeError> {
         let node = || self.name.clone();
         let unreachable = |source| NodeError::Unreachable { node: node(), source };
         let local = socket.local_addr().map_err(unreachable)?;
@@ -258,24 +286,26 @@ impl Dialer {
         let limit = Some(HANDSHAKE_TIME_MAX);
         socket.set_read_timeout(limit).map_err(unreachable)?;
         socket.set_write_timeout(limit).map_err(unreachable)?;
-        preamble::exchange(socket, session).map_err(|error| match error {
-            PreambleError::Version {
-                theirs,
-                message: words,
-            } => NodeError::Version {
-                node: node(),
-                theirs,
-                version: match words.is_empty() {
-                    true => words,
-                    false => format!(" (afield {})", upgrade::version_in(&words)),
+        let sent = socket.write_all(first).map_err(PreambleError::from);
+        sent.and_then(|()| preamble::read_answer(socket))
+            .map_err(|error| match error {
+                PreambleError::Version {
+                    theirs,
+                    message: words,
+                } => NodeError::Version {
+                    node: node(),
+                    theirs,
+                    version: match words.is_empty() {
+                        true => words,
+                        false => format!(" (afield {})", upgrade::version_in(&words)),
+                    },
                 },
-            },
-            PreambleError::Refused(why) => NodeError::Refused {
-                node: node(),
-                why: SessionRefusal::Other(why),
-            },
-            source => NodeError::NoPreamble { node: node(), source },
-        })?;
+                PreambleError::Refused(why) => NodeError::Refused {
+                    node: node(),
+                    why: SessionRefusal::Other(why),
+                },
+                source => NodeError::NoPreamble { node: node(), source },
+            })?;
         socket.set_read_timeout(None).map_err(unreachable)?;
         socket.set_write_timeout(None).map_err(unreachable)
     }
@@ -283,23 +313,12 @@ impl Dialer {
     fn secure(
         &self,
         socket: TcpStream,
-        expected: Option<Fingerprint>,
+        handshake: ClientHandshake,
     ) -> Result<(SecureStream, Fingerprint), NodeError> {
-        let node = || self.name.clone();
-        let insecure = |source| NodeError::Insecure { node: node(), source };
-        let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
-        let secured = match secure::connect(socket, &self.identity, expected, deadline) {
-            Err(SecureError::OtherKey { found, expected }) => {
-                return Err(NodeError::KeyMismatch {
-                    node: node(),
-                    found,
-                    expected,
-                });
-            }
-            other => other.map_err(insecure)?,
-        };
+        let secured = handshake.finish(socket, Instant::now() + HANDSHAKE_TIME_MAX);
+        let secured = secured.map_err(|source| self.insecure(source))?;
         let peer = secured.peer;
-        let stream = SecureStream::new(secured).map_err(|error| insecure(error.into()))?;
+        let stream = SecureStream::new(secured).map_err(|error| self.insecure(error.into()))?;
         Ok((stream, peer))
     }
 
@@ -366,16 +385,20 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> C
 
 /// Connects to a node daemon, authenticating as `identity`. A lost connection may be re-established within
 /// `grace`. Hold the returned guard until the connection is fully set up, so that a shutdown of the agent can
-/// close the connection meanwhile.
+/// close the connection meanwhile. `is_login` says whether `reach` starts a copy of this program.
 pub fn connect(
     reach: Connector,
+    is_login: bool,
     name: &str,
     identity: Identity,
     grace: Duration,
     makings: &Arc<PendingSessions>,
     wanted: (&DeviceRequest, &NodeResources),
 ) -> Result<(Connection, PendingSession), NodeError> {
-    let way = Dialer::new(name, reach, identity);
+    let way = Dialer {
+        is_same_program: is_login,
+        ..Dialer::new(name, reach, identity)
+    };
     let (stream, _) = way.connect(SessionId::default(), CONNECT_TIME_MAX)?;
     let making = makings.begin().ok_or(NodeError::ShuttingDown)?;
     let limits = Limits {
@@ -424,7 +447,7 @@ pub fn resume(
 ) -> Result<Resumption, NodeError> {
     let way = Dialer::new(name, reach, identity);
     let (mut socket, key) = (way.reach)(CONNECT_TIME_MAX)?;
-    match way.ask_for(&mut socket, link.session()) {
+    match way.greet(&mut socket, &Preamble::new(link.session()).encode()) {
         Err(NodeError::NoPreamble {
             source: PreambleError::Unknown,
             ..
@@ -438,9 +461,9 @@ pub fn resume(
         other => other?,
     }
 
-    let (mut first, mut refused_since) = (Some(way.secure(socket, key)?.0), None);
+    let (mut first, mut refused_since) = (Some(way.secure(socket, way.prepare(key)?)?.0), None);
     let is_resumed = link.resume(Box::new(move |session, deadline| match first.take() {
-        Some(stream) => Ok(Arc::new(stream)),
+        Some(stream) => Ok(Arc::new(stream) as Arc<dyn ByteStream>),
         None => way.reconnect(session, deadline, &mut refused_since),
     }));
     match is_resumed {

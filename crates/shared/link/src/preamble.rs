@@ -184,6 +184,11 @@ fn truncate(words: &str) -> &str {
 /// Never reads past the reply. `stream` should have a timeout.
 pub fn exchange(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), PreambleError> {
     stream.write_all(&Preamble::new(session).encode())?;
+    read_answer(stream)
+}
+
+/// The second half of [`exchange`].
+pub fn read_answer(stream: &mut impl Read) -> Result<(), PreambleError> {
     let mut head = [0; ANSWER_HEAD_BYTES];
     stream.read_exact(&mut head)?;
     if head[..8] != MAGIC {

@@ -243,6 +243,7 @@ impl Connections {
             let (grace, pending) = (self.configuration.current().grace, &self.pending_sessions);
             let (connection, pending) = nodes::connect(
                 connector,
+                turn.is_some(),
                 name,
                 identity,
                 grace,

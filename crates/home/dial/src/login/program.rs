@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::sync::OnceLock;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -12,6 +13,7 @@ use ring::digest::{Context, SHA256};
 use super::{SCRIPT, Task};
 
 /// Size and SHA-256 hash of the running executable.
+#[derive(Clone)]
 pub struct Executable {
     bytes: u64,
     hash: String,
@@ -19,6 +21,12 @@ pub struct Executable {
 
 impl Executable {
     pub fn own() -> io::Result<Self> {
+        static OWN: OnceLock<Executable> = OnceLock::new();
+        let own = OWN.get().cloned().map_or_else(Self::measure, Ok)?;
+        Ok(OWN.get_or_init(|| own).clone())
+    }
+
+    fn measure() -> io::Result<Self> {
         let mut file = File::open("/proc/self/exe")?;
         let mut head = vec![0; 4096];
         let count = file.read(&mut head)?;

@@ -3,7 +3,7 @@
 //! Each file system has its own FUSE connection. Home's mount points appear as entries in that connection's
 //! root directory ([`afield_fuse_server::mount_points`]), and are bind-mounted into place from there.
 //!
-//! Up to sixteen threads create the mounts, one nesting level at a time, before any guest starts. A separate
+//! Each component of a path takes a round trip, so threads create the mounts concurrently, before any guest starts. A separate
 //! process mounts the file systems that may hang, such as NFS. Sandbox setup waits at most one second for
 //! that process.
 
@@ -11,6 +11,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use afield_fuse_server::mount_points::PLACE_PREFIX;
 use afield_guests::sys::inodes::fuse_inode_of;
@@ -112,19 +114,22 @@ fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&M
     (levels, later)
 }
 
-/// Applies `each` to all items on up to `threads` threads, to overlap round trips to a distant home.
-pub(super) fn for_each<T: Sync>(all: &[T], threads: usize, each: impl Fn(&T) + Sync) {
-    if threads <= 1 {
-        return all.iter().for_each(each);
-    }
-    let each = &each;
+/// Begins to apply `each` to the indexes below `count` in order, on up to `threads` threads, to overlap round trips to a distant home.
+pub(super) fn for_each(count: usize, threads: usize, each: impl Fn(usize) + Sync) {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let indexes = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        indexes.take_while(|index| *index < count).for_each(&each)
+    };
     std::thread::scope(|scope| {
-        for some in all.chunks(all.len().div_ceil(threads).max(1)) {
+        for _ in 1..threads.min(count) {
             let thread = std::thread::Builder::new().stack_size(THREAD_BYTES);
-            if thread.spawn_scoped(scope, || some.iter().for_each(each)).is_err() {
-                some.iter().for_each(each);
+            // Fewer threads only take longer.
+            if thread.spawn_scoped(scope, work).is_err() {
+                break;
             }
         }
+        work();
     });
 }
 
@@ -147,20 +152,48 @@ fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
 /// The mounts are bind mounts from FUSE file systems. For each FUSE file system, `roots` holds the directory
 /// that contains the mount sources.
 ///
-/// Up to `threads` mounts are made in parallel. `threads` must be 1 once the sandbox has guests.
+/// Up to `threads` mounts are made in parallel. `threads` must be 1 once the sandbox has guests. Meanwhile, the relative paths
+/// in `warmed` are [looked up](warm_dentries).
 pub fn mount_all(
     points: &[MountPoint],
+    warmed: &[&str],
     root: &OwnedFd,
     roots: &[OwnedFd],
     threads: usize,
 ) -> Result<(), SandboxError> {
     let (levels, later) = sorted(points, roots.len());
-    for level in levels {
-        for_each(&level, threads, |point| {
-            // Home may have unmounted it just now.
-            let _ = mount_one(point, root, roots);
-        });
-    }
+    let mounts: Vec<_> = levels
+        .concat()
+        .into_iter()
+        .map(|point| (point, OnceLock::new()))
+        .collect();
+    // A path waits only for the mounts that it crosses. Those come earlier, so a thread has taken each of them.
+    let await_outer = |path: &[u8], index: usize| {
+        let outer = mounts.iter().take(index);
+        for (_, done) in outer.filter(|(outer, _)| path == outer.path || is_below(path, &outer.path)) {
+            done.wait();
+        }
+    };
+    for_each(mounts.len() + warmed.len(), threads, |index| {
+        match mounts.get(index) {
+            Some((point, done)) => {
+                await_outer(&point.path, index);
+                // Home may have unmounted it just now.
+                done.get_or_init(|| drop(mount_one(point, root, roots)));
+            }
+            None => {
+                let path = warmed[index - mounts.len()];
+                let absolute = format!("/{path}").into_bytes();
+                if !later
+                    .iter()
+                    .any(|point| absolute == point.path || is_below(&absolute, &point.path))
+                {
+                    await_outer(&absolute, index);
+                    warm_dentries(path, root);
+                }
+            }
+        }
+    });
     if later.is_empty() {
         return Ok(());
     }

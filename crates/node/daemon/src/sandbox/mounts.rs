@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
+use std::sync::OnceLock;
 
 use afield_fuse_device::HIDDEN_PROC;
 use afield_fuse_device::HIDDEN_ROOTS;
@@ -40,7 +41,7 @@ const SELINUX: &str = "/sys/fs/selinux";
 const CGROUPS: &str = "sys/fs/cgroup";
 
 /// Maximum number of threads that create the sandbox's mounts.
-const MOUNTERS_MAX: usize = 16;
+const MOUNTERS_MAX: usize = 64;
 
 /// The directories that the sandbox's init process keeps open. Init uses them to mount home's file systems
 /// and to open guests' files.
@@ -66,7 +67,7 @@ impl SandboxDirectories {
     /// Recreates home's mount `points` in the sandbox, and reports the result on `channel`. The report lists
     /// the mount IDs and device numbers of all of home's file systems in the sandbox, not only the new ones.
     pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), SandboxError> {
-        filesystems::mount_all(points, &self.root, &self.roots, 1)?;
+        filesystems::mount_all(points, &[], &self.root, &self.roots, 1)?;
         self.report(channel)
     }
 
@@ -189,7 +190,6 @@ pub(super) fn complete(hello: &Hello, contained: Option<&Terms>) -> Result<Sandb
         .chain(devices)
         .chain(for_jobs);
     let (sources, targets): (Vec<String>, Vec<String>) = places.unzip();
-    filesystems::mount_all(&hello.mounts, &root, &roots, MOUNTERS_MAX)?;
     let covered = contained
         .iter()
         .flat_map(|_| afield_contain::MOUNT_POINTS.map(|path| &path[1..]));
@@ -199,9 +199,16 @@ pub(super) fn complete(hello: &Hello, contained: Option<&Terms>) -> Result<Sandb
         .chain([CGROUPS])
         .chain(covered)
         .collect();
-    filesystems::for_each(&paths, paths.len(), |path| {
-        filesystems::warm_dentries(path, &root)
+    filesystems::mount_all(&hello.mounts, &paths, &root, &roots, MOUNTERS_MAX)?;
+
+    // Some entries expire soon, or lie on mounts that may hang. Entering the root takes a round trip too.
+    let entered = OnceLock::new();
+    filesystems::for_each(paths.len() + 1, MOUNTERS_MAX, |index| match paths.get(index) {
+        Some(path) => filesystems::warm_dentries(path, &root),
+        None => _ = entered.get_or_init(|| std::env::set_current_dir(ROOT)),
     });
+    entered.into_inner().transpose().step("chdir to the new root")?;
+
     for (source, target) in sources.iter().zip(&targets) {
         bind(source, &format!("{ROOT}/{target}"))?;
     }
@@ -222,7 +229,6 @@ pub(super) fn complete(hello: &Hello, contained: Option<&Terms>) -> Result<Sandb
             mounted => mounted.step("cover selinuxfs")?,
         }
     }
-    std::env::set_current_dir(ROOT).step("chdir to the new root")?;
     pivot_here().step("pivot_root")?;
     Ok(SandboxDirectories { hidden, roots, root })
 }

@@ -62,9 +62,7 @@ pub fn pivot_here() -> io::Result<()> {
     super::check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) })?;
     // The old root is stacked on the new one at ".".
     // SAFETY: as above.
-    super::check(unsafe { libc::umount2(c".".as_ptr(), libc::MNT_DETACH) }.into())?;
-    // SAFETY: as above.
-    super::check(unsafe { libc::chdir(c"/".as_ptr()) }.into()).map(drop)
+    super::check(unsafe { libc::umount2(c".".as_ptr(), libc::MNT_DETACH) }.into()).map(drop)
 }
 
 /// Sets the host and domain name of the UTS namespace.

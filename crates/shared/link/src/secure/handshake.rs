@@ -168,35 +168,63 @@ pub fn connect(
     expected: Option<Fingerprint>,
     deadline: Instant,
 ) -> Result<Secured, SecureError> {
-    let provider = provider();
-    let seen = Arc::default();
-    let verifier = KeyVerifier {
-        algorithms: provider.signature_verification_algorithms,
-        expected,
-        seen: Arc::clone(&seen),
-    };
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&TLS13])?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(Arc::clone(
-            &identity.key,
-        ))));
-    config.resumption = Resumption::disabled();
-    config.enable_sni = false;
-    // The name is unused: the key identifies the node.
-    let name = ServerName::try_from("node.invalid").map_err(|_| Error::General("name".to_owned()))?;
-    let mut tls = Connection::from(ClientConnection::new(Arc::new(config), name)?);
-    let outcome = handshake(&mut tls, &socket, deadline);
-    let seen = *seen.lock();
-    if let (Some(expected), Some(found)) = (expected, seen)
-        && expected != found
-    {
-        return Err(SecureError::OtherKey { found, expected });
+    ClientHandshake::new(identity, expected)?.finish(socket, deadline)
+}
+
+/// [`connect`] in steps, so that its first message can travel with the preamble.
+#[derive(Debug)]
+pub struct ClientHandshake {
+    tls: Connection,
+    expected: Option<Fingerprint>,
+    seen: Arc<Mutex<Option<Fingerprint>>>,
+}
+
+impl ClientHandshake {
+    pub fn new(identity: &Identity, expected: Option<Fingerprint>) -> Result<Self, SecureError> {
+        let provider = provider();
+        let seen = Arc::default();
+        let verifier = KeyVerifier {
+            algorithms: provider.signature_verification_algorithms,
+            expected,
+            seen: Arc::clone(&seen),
+        };
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(Arc::clone(
+                &identity.key,
+            ))));
+        config.resumption = Resumption::disabled();
+        config.enable_sni = false;
+        // The name is unused: the key identifies the node.
+        let name = ServerName::try_from("node.invalid").map_err(|_| Error::General("name".to_owned()))?;
+        let tls = Connection::from(ClientConnection::new(Arc::new(config), name)?);
+        Ok(Self { tls, expected, seen })
     }
-    outcome?;
-    let peer = seen.ok_or(Error::NoCertificatesPresented)?;
-    Ok(Secured { socket, peer, tls })
+
+    /// Appends the first message to `output`, for the caller to send.
+    pub fn take_first(&mut self, output: &mut Vec<u8>) -> io::Result<()> {
+        self.tls.write_tls(output).map(drop)
+    }
+
+    pub fn finish(self, socket: TcpStream, deadline: Instant) -> Result<Secured, SecureError> {
+        let Self {
+            mut tls,
+            expected,
+            seen,
+        } = self;
+        let outcome = handshake(&mut tls, &socket, deadline);
+        let seen = *seen.lock();
+        if let (Some(expected), Some(found)) = (expected, seen)
+            && expected != found
+        {
+            return Err(SecureError::OtherKey { found, expected });
+        }
+        outcome?;
+        let peer = seen.ok_or(Error::NoCertificatesPresented)?;
+        Ok(Secured { socket, peer, tls })
+    }
 }
 
 /// Runs the server (node) side of the TLS handshake, failing at `deadline`. Any key is accepted; the caller

@@ -19,7 +19,7 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use handshake::{Secured, accept, connect};
+pub use handshake::{ClientHandshake, Secured, accept, connect};
 pub use identity::{Fingerprint, Identity};
 pub use stream::SecureStream;
 
