@@ -1,6 +1,7 @@
 //! Holds the isolation settings (`--hide`, `restrict = true` and so on) of one session, and reports denied
 //! requests to the user.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::chain::Chain;
@@ -31,6 +32,8 @@ pub struct Confinement {
     /// The session to which these access rules apply. The number is the connection's `Arc` strong count when
     /// idle; a higher count means that the connection is in use.
     owner: Arc<OnceLock<(Weak<dyn Owner>, usize)>>,
+    /// The references of the threads that the session has started since.
+    later_threads: AtomicUsize,
     loan: Arc<Loan>,
 }
 
@@ -49,6 +52,7 @@ impl Confinement {
         Self {
             guard: Arc::new(guard),
             owner,
+            later_threads: AtomicUsize::new(0),
             loan: Arc::new(Loan::new(&view)),
         }
     }
@@ -69,9 +73,17 @@ impl Confinement {
     /// Returns whether `session`, a connection to a node, is in use, judging by its `Arc` strong count. For
     /// example, a migration in progress holds an extra reference.
     pub(crate) fn is_borrowed(&self, session: &Arc<impl Owner>) -> bool {
+        let later = self.later_threads.load(Ordering::Acquire);
         self.owner
             .get()
-            .is_none_or(|(_, idle)| afield_sync::reference_count(session) > *idle)
+            .is_none_or(|(_, idle)| afield_sync::reference_count(session) > *idle + later)
+    }
+
+    /// Records a thread that refers to the session until its end, and so is no sign of use.
+    pub(crate) fn note_thread(&self) {
+        if self.owner.get().is_some() {
+            self.later_threads.fetch_add(1, Ordering::Release);
+        }
     }
 }
 
