@@ -112,7 +112,8 @@ fn next_answer(keeper: &mut Hub) -> Result<String, Error> {
 /// lock's name on the servers, and `local` its name at home.
 pub fn keep(
     desk: &mut Hub,
-    (name, local): (&str, &str),
+    name: &str,
+    local: &str,
     connect: &mut dyn FnMut() -> Vec<Result<Hub, Error>>,
 ) -> Result<(), Error> {
     let mut keeper = Keeper {

@@ -97,7 +97,7 @@ pub fn choose(
             devices: request,
         });
     };
-    let turn = queue::wait(command, priority, settings, (candidates, false), request)?;
+    let turn = queue::wait(command, priority, settings, candidates, false, request)?;
     Ok(Assignment {
         target: turn.target,
         name: turn.name,

@@ -116,7 +116,7 @@ fn move_one(
     };
     let is_homeward = place.is_none();
     let mut is_lost = false;
-    let moved = client::move_to(runtime, pid, (place, name), force, |progress| {
+    let moved = client::move_to(runtime, pid, place, name, force, |progress| {
         is_lost |= matches!(progress, Progress::Lost);
         show(&match progress {
             Progress::Precopy(count) => format!("{pid}: pre-copying {} of memory", bytes(count)),

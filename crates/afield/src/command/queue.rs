@@ -112,7 +112,8 @@ pub fn await_turn(
         command,
         priority,
         &settings,
-        (places, home_helps),
+        places,
+        home_helps,
         DeviceRequest::default(),
     )?;
     Ok((target, name))
@@ -132,7 +133,8 @@ pub fn wait(
     command: &[OsString],
     priority: i32,
     settings: &Settings,
-    (places, home_helps): (Vec<(Place, String)>, bool),
+    places: Vec<(Place, String)>,
+    home_helps: bool,
     devices: DeviceRequest,
 ) -> Result<Turn, Failure> {
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();

@@ -53,7 +53,7 @@ impl Lock {
         let taken = loop {
             let taken: std::io::Result<()> = match self.kind {
                 LockKind::Flock => rustix::fs::flock(file, operation).map_err(Into::into),
-                kind => sys::lock_range(file, kind == LockKind::Posix, access, (self.start, self.length)),
+                kind => sys::lock_range(file, kind == LockKind::Posix, access, self.start, self.length),
             };
             let is_held = matches!(&taken, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock);
             if !is_held || Instant::now() >= deadline {

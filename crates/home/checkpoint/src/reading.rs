@@ -83,7 +83,8 @@ impl Checkpoint {
     /// inode number.
     pub fn guest<E: ToString>(
         &self,
-        (process, pid): (&Process, Pid),
+        process: &Process,
+        pid: Pid,
         mut descriptors: Vec<Descriptor>,
         lock_owners: &[(u64, Pid)],
         locate: impl Fn(usize) -> Result<(Vec<u8>, u64), E>,

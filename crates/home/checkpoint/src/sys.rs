@@ -84,7 +84,8 @@ pub fn lock_range(
     file: BorrowedFd<'_>,
     is_posix: bool,
     access: i32,
-    (start, length): (i64, i64),
+    start: i64,
+    length: i64,
 ) -> io::Result<()> {
     let record = libc::flock {
         l_type: access as i16,

@@ -135,7 +135,7 @@ fn check_sample(checkpoint: &Checkpoint) {
     }
     for process in &state.processes {
         let (guest, image) = checkpoint
-            .guest((process, Pid::new(7)), Vec::new(), &[], |_| {
+            .guest(process, Pid::new(7), Vec::new(), &[], |_| {
                 Ok::<_, std::io::Error>(Default::default())
             })
             .unwrap();

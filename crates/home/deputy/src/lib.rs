@@ -149,7 +149,7 @@ impl Deputy {
         Ok(Arc::new(Self {
             pid: Pid::current(),
             channel: Arc::new(channel),
-            user: User::new((parts.root, parts.terminal), &open_files, &signals, &children),
+            user: User::new(parts.root, parts.terminal, &open_files, &signals, &children),
             open_files,
             signals,
             children,

@@ -51,7 +51,8 @@ pub(crate) struct User {
 
 impl User {
     pub(crate) fn new(
-        (root, terminal): (Option<RootJob>, Option<Arc<Terminal>>),
+        root: Option<RootJob>,
+        terminal: Option<Arc<Terminal>>,
         open_files: &Arc<OpenFiles>,
         signals: &Arc<Signals>,
         children: &Arc<Children>,

@@ -100,7 +100,7 @@ impl Wait {
     }
 
     /// Replies to a guest's `wait4` or `waitid` that has reaped child `pid`.
-    fn answer_end(&mut self, channel: &Channel, children: &Children, id: u64, (result, pid): (i64, Pid)) {
+    fn answer_end(&mut self, channel: &Channel, children: &Children, id: u64, result: i64, pid: Pid) {
         // The child has been reaped, so its pid may be reused.
         let usage = children.reap(pid);
         channel.send_message(0, &FromDeputy::Reaped { pid });
@@ -161,15 +161,15 @@ pub(crate) fn begin_wait(
                 let (channel, children) = (Arc::clone(channel), Arc::clone(children));
                 move |worker: &mut Worker<'_>| {
                     children.await_usage(&channel, worker, pid);
-                    wait.lock().answer_end(&channel, &children, id, (result, pid));
+                    wait.lock().answer_end(&channel, &children, id, result, pid);
                 }
             };
             if workers.submit(id, Box::new(work)).is_err() {
-                own.lock().answer_end(channel, children, id, (result, pid));
+                own.lock().answer_end(channel, children, id, result, pid);
             }
             return;
         }
-        WaitOutcome::Ended(result, pid) => return wait.answer_end(channel, children, id, (result, pid)),
+        WaitOutcome::Ended(result, pid) => return wait.answer_end(channel, children, id, result, pid),
         WaitOutcome::Nothing if wait.options & libc::WNOHANG as u64 != 0 => {
             return channel.answer_call(id, 0, &wait.call);
         }
@@ -187,7 +187,7 @@ pub(crate) fn begin_wait(
                     WaitOutcome::Result(result) => break result,
                     WaitOutcome::Ended(result, pid) => {
                         children.await_usage(&channel, worker, pid);
-                        return wait.answer_end(&channel, &children, id, (result, pid));
+                        return wait.answer_end(&channel, &children, id, result, pid);
                     }
                     WaitOutcome::Nothing => break 0,
                     WaitOutcome::Hidden => std::thread::yield_now(),

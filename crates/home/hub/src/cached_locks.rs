@@ -61,7 +61,7 @@ impl CachedLocks {
         let (travel, name) = (self.clone(), here.clone());
         let keeping = std::thread::Builder::new().spawn(move || {
             let mut connect = || connect(&authorities, &identity);
-            if let Err(error) = travel.serve(runtime, (&there, &here), &mut connect) {
+            if let Err(error) = travel.serve(runtime, &there, &here, &mut connect) {
                 tracing::warn!("lock {here}: {error}");
                 travel.0.lock().remove(&here);
             }
@@ -75,13 +75,14 @@ impl CachedLocks {
     fn serve(
         &self,
         runtime: PathBuf,
-        (there, here): (&str, &str),
+        there: &str,
+        here: &str,
         connect: &mut dyn FnMut() -> Vec<Result<Hub, Error>>,
     ) -> Result<(), Error> {
         let mut desk = Hub::connect_in(&runtime)?;
         loop {
             let before = self.0.lock().get(here).copied();
-            afield_client::keep(&mut desk, (there, here), connect)?;
+            afield_client::keep(&mut desk, there, here, connect)?;
             // A client that requested the lock in the meantime relies on this thread.
             let mut asked = self.0.lock();
             if asked.get(here).copied() == before {

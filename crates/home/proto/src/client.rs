@@ -460,7 +460,8 @@ pub fn measure(
 pub fn move_to(
     runtime: &RuntimeDir,
     pid: Pid,
-    (place, name): (Option<Place>, &str),
+    place: Option<Place>,
+    name: &str,
     force: bool,
     mut watcher: impl FnMut(Progress),
 ) -> Result<Moved, ClientError> {

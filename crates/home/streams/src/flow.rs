@@ -317,18 +317,18 @@ impl Flow {
             let capacity = output
                 .credit(self.file.as_fd(), written, guests.is_limited)
                 .filter(|_| !self.invalidated && self.local.is_some() == reader.is_some());
-            return self.write_credit((handle, after), capacity, notes);
+            return self.write_credit(handle, after, capacity, notes);
         }
         if std::mem::take(&mut self.options_changed) && !stream::is_plain(self.file.as_fd()) {
             // Keep checking, since the options may change again.
             self.options_changed = true;
-            return self.write_invalidation((handle, after), happened, notes);
+            return self.write_invalidation(handle, after, happened, notes);
         }
 
         let others = self.input.as_ref().and_then(|input| input.others.as_ref());
         self.disabled |= others.is_some_and(|others| !others.are_waiting());
         if self.disabled || self.invalidated {
-            return self.write_invalidation((handle, after), happened, notes);
+            return self.write_invalidation(handle, after, happened, notes);
         }
 
         let (mut count, mut more) = (0, false);
@@ -336,10 +336,10 @@ impl Flow {
         let (mut ready, mut arrived) = match self.snapshot() {
             Ok(snapshot) => snapshot,
             // Data arrives too fast for a consistent snapshot, so the node must make another request.
-            Err(Errno::EAGAIN) => return self.write_invalidation((handle, after), happened, notes),
+            Err(Errno::EAGAIN) => return self.write_invalidation(handle, after, happened, notes),
             Err(_) => {
                 self.disabled = true;
-                return self.write_invalidation((handle, after), happened, notes);
+                return self.write_invalidation(handle, after, happened, notes);
             }
         };
 
@@ -351,7 +351,7 @@ impl Flow {
         if ready.difference(ends).intersects(BROKEN) {
             // Urgent data leaves a mark at which the kernel stops counting readable bytes.
             self.disabled |= ready.contains(PollFlags::PRI);
-            return self.write_invalidation((handle, after), happened, notes);
+            return self.write_invalidation(handle, after, happened, notes);
         }
 
         if !self.is_drained() {
@@ -374,7 +374,7 @@ impl Flow {
         if ready.contains(PollFlags::IN) && !self.owes() {
             let Some(there) = self.peek(held, notes.scratch) else {
                 self.disabled = true;
-                return self.write_invalidation((handle, after), happened, notes);
+                return self.write_invalidation(handle, after, happened, notes);
             };
             count = (self.peeked.len() - self.peeked_sent).min(notes.budget);
             more = there > self.pushed + count;
@@ -383,7 +383,7 @@ impl Flow {
         // Check after peeking, so that any signal sent before the peeked data is visible by now.
         if (has_come || count > 0) && (guests.has_pending_events)() {
             // A read that goes through the deputy receives the signal first.
-            return self.write_invalidation((handle, after), happened, notes);
+            return self.write_invalidation(handle, after, happened, notes);
         }
 
         // Ignore a kernel event for a state already reported, or edge-triggered waiters would get an extra
@@ -472,13 +472,14 @@ impl Flow {
     /// write-behind is not possible.
     fn write_credit(
         &mut self,
-        (handle, after): (u64, u64),
+        handle: u64,
+        after: u64,
         capacity: Option<u64>,
         notes: &mut UpdateBuffer<'_>,
     ) -> bool {
         let is_broken = ready_for(self.file.as_fd(), PollFlags::OUT).intersects(BROKEN);
         let Some(capacity) = capacity.filter(|_| !is_broken) else {
-            return self.write_invalidation((handle, after), false, notes);
+            return self.write_invalidation(handle, after, false, notes);
         };
 
         let capacity = if self.is_drained() && !self.is_diverted {
@@ -587,7 +588,8 @@ impl Flow {
 
     fn write_invalidation(
         &mut self,
-        (handle, after): (u64, u64),
+        handle: u64,
+        after: u64,
         happened: bool,
         notes: &mut UpdateBuffer<'_>,
     ) -> bool {

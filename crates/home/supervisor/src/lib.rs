@@ -214,7 +214,7 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
         afield_proto::print_notice(format!("programs stay at home, because {missing}"));
     }
     outlive(&spread, child);
-    serve(spread, (child, Some(listener)), pass, Some(agent))
+    serve(spread, child, Some(listener), pass, Some(agent))
 }
 
 /// Starts a job that is not spread as a child of the calling process, which prints its summary.
@@ -243,7 +243,7 @@ pub fn supervise(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infalli
     outlive(&spread, child);
     // The supervisor closes it along with the inherited descriptors.
     std::mem::forget(ours);
-    serve(spread, (child, None), pass, None)
+    serve(spread, child, None, pass, None)
 }
 
 /// Arranges that a `wait` for this process returns only after `child` has ended.
@@ -260,14 +260,15 @@ fn outlive(spread: &Spread, child: Pid) {
 /// Assigns a job's programs to machines until the job ends, then exits with the job's status.
 fn serve(
     spread: Spread,
-    (child, listener): (Pid, Option<OwnedFd>),
+    child: Pid,
+    listener: Option<OwnedFd>,
     pass: u64,
     agent: Option<Result<agent::AgentConnection, String>>,
 ) -> ! {
     // Under Yama, the agent reaches the job's processes through this one.
     masks::allow_any_tracer();
 
-    match Supervisor::new(spread, (child, listener), pass, agent).and_then(Supervisor::serve) {
+    match Supervisor::new(spread, child, listener, pass, agent).and_then(Supervisor::serve) {
         Ok(status) => process::die(status),
         Err(error) => {
             process::kill_and_reap(child);

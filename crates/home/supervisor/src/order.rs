@@ -147,7 +147,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let why = match stopped {
         Stopped::NotStarted(why) | Stopped::DeviceBusy(why) => why,
         Stopped::Lost(why) => {
-            crate::rerun::run_again(job, (&program, &arguments), back, order.avoids_home, why)
+            crate::rerun::run_again(job, &program, &arguments, back, order.avoids_home, why)
         }
     };
 

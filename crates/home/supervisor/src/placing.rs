@@ -319,10 +319,11 @@ impl Placer {
         &mut self,
         ancestor: Option<Ticket>,
         program: Option<Program>,
-        (node, cpu): (Option<usize>, Duration),
+        node: Option<usize>,
+        cpu: Duration,
     ) -> Option<Ticket> {
         self.planner
-            .adopt(ancestor, program, (self.site(node), cpu), self.began.elapsed())
+            .adopt(ancestor, program, self.site(node), cpu, self.began.elapsed())
     }
 
     /// See [`Planner::expects_workers`].

@@ -142,7 +142,8 @@ impl RunningPrograms {
     pub fn begin(
         &mut self,
         process: Pid,
-        (ticket, node): (Ticket, Option<usize>),
+        ticket: Ticket,
+        node: Option<usize>,
         before: Duration,
         end: OwnedFd,
     ) -> io::Result<&mut Running> {

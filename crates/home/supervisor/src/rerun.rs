@@ -59,7 +59,8 @@ pub(crate) fn is_failure_of_node(cause: LossCause) -> bool {
 /// last failed start, or the reason for the loss if there was none.
 pub(crate) fn run_again(
     mut job: Job,
-    (program, arguments): (&CStr, &[CString]),
+    program: &CStr,
+    arguments: &[CString],
     token: u64,
     avoids_home: bool,
     mut lost: Lost,

@@ -224,7 +224,7 @@ impl Supervisor {
                 .placing
                 .send_waiting(ticket, memory.max(start.bytes + pool.growth))
         {
-            self.send_from_gate(process, key, (ticket, node));
+            self.send_from_gate(process, key, ticket, node);
             return true;
         }
 
@@ -247,12 +247,12 @@ impl Supervisor {
         if pool.growth >= LARGE_BYTES
             && let Some(node) = self.placing.send_waiting(ticket, start.bytes + pool.growth)
         {
-            self.send_from_gate(process, key, (ticket, node));
+            self.send_from_gate(process, key, ticket, node);
         }
         true
     }
 
-    fn send_from_gate(&mut self, process: Pid, key: u64, (ticket, node): (Ticket, usize)) {
+    fn send_from_gate(&mut self, process: Pid, key: u64, ticket: Ticket, node: usize) {
         let pool = self.pools.by_semaphore.entry(key).or_default();
         pool.surplus.entry(process).or_insert_with(Instant::now);
         pool.last_sent = Some(Instant::now());

@@ -159,11 +159,11 @@ impl Supervisor {
             return false;
         };
         let ancestor = self.running.get(ancestor).map(|running| running.ticket);
-        let Some(ticket) = self.placing.adopt(ancestor, program, (node, cpu)) else {
+        let Some(ticket) = self.placing.adopt(ancestor, program, node, cpu) else {
             return false;
         };
 
-        match self.running.begin(process, (ticket, node), Duration::ZERO, pidfd) {
+        match self.running.begin(process, ticket, node, Duration::ZERO, pidfd) {
             Ok(running) => running.role = Tracking::Child,
             Err(_) => {
                 self.placing.forget(ticket);

@@ -117,7 +117,7 @@ pub fn congestion(context: &Context, bytes: usize) -> Option<Congestion> {
 }
 
 /// Calls `complete` when the job of guest `pid` may continue after writing `bytes`.
-pub fn pace(context: &Context, link: Congestion, (pid, bytes): (Pid, usize), complete: Callback) {
+pub fn pace(context: &Context, link: Congestion, pid: Pid, bytes: usize, complete: Callback) {
     let job = context
         .guests
         .lock()

@@ -443,12 +443,12 @@ impl Node for Server {
     }
 
     fn arrive(&self, guest: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
-        self.moves.arrive((guest, false), answer);
+        self.moves.arrive(guest, false, answer);
         Ok(())
     }
 
     fn prepare(&self, guest: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
-        self.moves.arrive((guest, true), answer);
+        self.moves.arrive(guest, true, answer);
         Ok(())
     }
 

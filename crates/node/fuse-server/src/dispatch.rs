@@ -240,7 +240,8 @@ fn reply_paced(server: &Arc<FuseServer>, request: &RequestHeader, reply: Vec<u8>
         return pacing::pace(
             &server.context,
             link,
-            (pid, bytes),
+            pid,
+            bytes,
             Box::new(move || own.reply(&reply)),
         );
     }

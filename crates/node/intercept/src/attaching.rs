@@ -143,7 +143,7 @@ pub(super) fn wait_for_attached(
     tracer.send(Order::Do(Task(Box::new(move |tracer| {
         tracer
             .debuggers
-            .wait(pid, (target, Pid::new(which as u32)), waits, waiter);
+            .wait(pid, target, Pid::new(which as u32), waits, waiter);
     }))));
     Some(Verdict::Later)
 }

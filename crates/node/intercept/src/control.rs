@@ -269,5 +269,5 @@ fn seek_to_end(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64, original
         }
         inquiry.answer(reply.result);
     };
-    Inquiry::new(calls, call).ask((HandleOp::Seek, handle), (0, libc::SEEK_END as u64), then);
+    Inquiry::new(calls, call).ask(HandleOp::Seek, handle, (0, libc::SEEK_END as u64), then);
 }

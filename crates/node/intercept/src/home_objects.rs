@@ -178,7 +178,8 @@ pub(crate) fn map(
     let inquiry = Inquiry::new(calls, call);
     match is_writable && writes {
         true => inquiry.ask(
-            (HandleOp::Control, handle),
+            HandleOp::Control,
+            handle,
             (0, libc::F_GET_SEALS as u64),
             unless_sealed,
         ),

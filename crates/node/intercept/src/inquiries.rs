@@ -28,7 +28,8 @@ impl Inquiry {
     /// Has the deputy perform `op` with an offset and an argument.
     pub fn ask(
         self,
-        (op, handle): (HandleOp, u64),
+        op: HandleOp,
+        handle: u64,
         (offset, argument): (i64, u64),
         then: impl FnOnce(Self, Reply) + Send + 'static,
     ) {
@@ -59,7 +60,7 @@ impl Inquiry {
 
     pub fn check_pipe(self, handle: u64, then: impl FnOnce(Self, bool) + Send + 'static) {
         let query = (0, libc::F_GETPIPE_SZ as u64);
-        self.ask((HandleOp::Control, handle), query, |inquiry, reply| {
+        self.ask(HandleOp::Control, handle, query, |inquiry, reply| {
             then(inquiry, reply.result >= 0)
         });
     }
@@ -67,7 +68,8 @@ impl Inquiry {
     /// Updates what the node knows about a regular file, and passes its size on.
     pub fn stat(self, handle: u64, then: impl FnOnce(Self, i64) + Send + 'static) {
         self.ask(
-            (HandleOp::Stat, handle),
+            HandleOp::Stat,
+            handle,
             (0, 0),
             move |inquiry, reply| match inquiry.calls.proxies.handles().record_status(handle, &reply.data) {
                 Some(size) => then(inquiry, size as i64),

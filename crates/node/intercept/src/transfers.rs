@@ -90,8 +90,8 @@ pub(crate) fn splice(
         if call.arguments[2] == 0 {
             check_target(descriptors, call, handle, first)?;
         }
-        let transfer = Transfer::new(call.pid, (number, source), handle)
-            .with_visible_writes(is_on_fuse(call.tid, first));
+        let transfer =
+            Transfer::new(call.pid, number, source, handle).with_visible_writes(is_on_fuse(call.tid, first));
         calls.proxies.begin_transfer(call.tid, transfer);
     }
     if source.flags & libc::O_DIRECT as u64 == 0 {
@@ -241,7 +241,8 @@ impl RangeCopy {
         inquiry.stat(handle, move |inquiry, size| match self.source.start {
             Some(start) => self.execute(inquiry, start, size),
             None => inquiry.ask(
-                (HandleOp::Seek, handle),
+                HandleOp::Seek,
+                handle,
                 (0, libc::SEEK_CUR as u64),
                 move |inquiry, reply| match reply.result {
                     start @ 0.. => self.execute(inquiry, start, size),
@@ -268,7 +269,7 @@ impl RangeCopy {
         }
 
         let prepared = source.handle.map_or(Ok(()), |handle| {
-            let transfer = Transfer::new(call.pid, (source.number, source.file), handle)
+            let transfer = Transfer::new(call.pid, source.number, source.file, handle)
                 .with_visible_writes(is_on_fuse(call.tid, target.number));
             let transfer = transfer.limited(source.start.unwrap_or(source.file.offset), rest);
             calls.proxies.begin_transfer(call.tid, transfer);

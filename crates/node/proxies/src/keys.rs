@@ -76,7 +76,7 @@ impl Keys {
     }
 
     /// Returns whether the terminal is readable, if the node knows. A poll that `may_block` needs a later notification.
-    pub(super) fn poll(&self, (handle, tid): (u64, Pid), may_block: bool) -> Option<bool> {
+    pub(super) fn poll(&self, handle: u64, tid: Pid, may_block: bool) -> Option<bool> {
         let mut arrivals = self.0.lock();
         let arrival = arrivals
             .get(&handle)

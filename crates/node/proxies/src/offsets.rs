@@ -82,7 +82,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    pub fn new(pid: Pid, (number, source): (u32, Descriptor), handle: u64) -> Self {
+    pub fn new(pid: Pid, number: u32, source: Descriptor, handle: u64) -> Self {
         Self {
             pid,
             number,

@@ -180,7 +180,7 @@ pub(super) fn succeeded(
         OperationKind::Attributes { inode, correct } | OperationKind::Statx { inode, correct } => {
             proxies.handles.record_status(request.handle, data);
             let is_extended = matches!(request.kind, OperationKind::Statx { .. });
-            return give_status(proxies, unique, inode, request.tid, (is_extended, correct), data);
+            return give_status(proxies, unique, inode, request.tid, is_extended, correct, data);
         }
         OperationKind::Open { inode, .. } => {
             record_open(proxies, request, inode, result as u64, data.first() == Some(&1));
@@ -395,7 +395,8 @@ pub(super) fn give_status(
     unique: u64,
     inode: u64,
     tid: Pid,
-    (is_extended, correct): (bool, bool),
+    is_extended: bool,
+    correct: bool,
     status: &[u8],
 ) -> Result<(), LinkError> {
     let attributes = proxies.handles.placeholder_attributes(inode);

@@ -172,7 +172,7 @@ impl Call<'_> {
         let correct = current_call(tid).is_some_and(|call| is_status_call(call.number));
         let is_statx = self.request.opcode == Opcode::Statx;
         if let Some(status) = proxies.handles.streams.status(handle) {
-            let given = replies::give_status(proxies, unique, inode, tid, (is_statx, correct), &status);
+            let given = replies::give_status(proxies, unique, inode, tid, is_statx, correct, &status);
             return given.map(|()| Outcome::Later).map_err(|_| Errno::EIO);
         }
 
@@ -502,7 +502,7 @@ impl Call<'_> {
         let input = libc::POLLIN as u32;
         let is_for_key =
             known.kind == ObjectKind::Terminal && request.events & (input | libc::POLLOUT as u32) == input;
-        if is_for_key && let Some(is_readable) = handles.keys.poll((request.handle, self.tid), notify) {
+        if is_for_key && let Some(is_readable) = handles.keys.poll(request.handle, self.tid, notify) {
             let events = poll_events(if is_readable { input } else { 0 });
             return Ok(self.reply(PollReply { events, padding: 0 }.as_bytes()));
         }

@@ -306,7 +306,7 @@ impl Streams {
         };
 
         let _order = flow.order.lock();
-        self.read_in_order(proxies, &flow, (handle, pid), (size, how), give)
+        self.read_in_order(proxies, &flow, handle, pid, (size, how), give)
     }
 
     /// Like [`read`](Self::read), for a caller that holds `flow.order`.
@@ -314,7 +314,8 @@ impl Streams {
         &self,
         proxies: &Proxies,
         flow: &Flow,
-        (handle, pid): (u64, Pid),
+        handle: u64,
+        pid: Pid,
         (size, how): (usize, ReadOptions),
         give: impl FnOnce(&[u8]) -> Result<(), Errno>,
     ) -> Read {

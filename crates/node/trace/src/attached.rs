@@ -117,7 +117,7 @@ impl Debuggers {
 
     /// Emulates `wait4` for guest `by`, which has attached to thread `tid` with `ptrace`. If the thread has
     /// no new stop to report, the `wait4` blocks, or returns 0 if `waits` is false.
-    pub fn wait(&mut self, by: Pid, (tid, inner): (Pid, Pid), waits: bool, mut waiter: Waiter) {
+    pub fn wait(&mut self, by: Pid, tid: Pid, inner: Pid, waits: bool, mut waiter: Waiter) {
         let Ok(attached) = self.attached(by, tid) else {
             return;
         };

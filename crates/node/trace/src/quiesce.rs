@@ -78,7 +78,7 @@ impl InjectedCall {
     }
 
     /// Creates an `mmap` call that replaces an address range with a shared mapping of a file.
-    pub fn map((start, length): (u64, u64), protection: u32, (number, offset): (u32, u64)) -> Self {
+    pub fn map(start: u64, length: u64, protection: u32, number: u32, offset: u64) -> Self {
         let flags = (libc::MAP_SHARED | libc::MAP_FIXED) as u64;
         Self {
             call: Call::new(

@@ -83,7 +83,8 @@ pub struct Throttle {
 
 impl Throttle {
     pub(crate) fn start(
-        (tid, pacer): (Pid, Arc<Mutex<Pacer>>),
+        tid: Pid,
+        pacer: Arc<Mutex<Pacer>>,
         dirty_bytes: impl Fn() -> io::Result<u64> + Send + 'static,
         mut stop: impl FnMut(Vec<Pid>, &dyn Fn()) + Send + 'static,
     ) -> Self {

@@ -146,7 +146,8 @@ impl Tracking {
     pub fn throttle(&self, stop: impl FnMut(Vec<Pid>, &dyn Fn()) + Send + 'static) -> Throttle {
         let (tid, tracked) = (self.tid, self.tracked.clone());
         Throttle::start(
-            (tid, Arc::clone(&self.pacer)),
+            tid,
+            Arc::clone(&self.pacer),
             move || dirty_bytes(tid, &tracked),
             stop,
         )

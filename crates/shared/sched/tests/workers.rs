@@ -46,7 +46,7 @@ impl Pool {
             planner.record_load(Site::Node(node), load(16), now);
         }
 
-        let mut fork = || planner.adopt(None, Some(Program::new(b"x", &["x"])), (Site::Home, now), now);
+        let mut fork = || planner.adopt(None, Some(Program::new(b"x", &["x"])), Site::Home, now, now);
         let workers = (0..count).map(|_| (fork().unwrap(), Site::Home, now)).collect();
         Self {
             planner,
@@ -215,7 +215,8 @@ fn one_slow_move_does_not_keep_short_workers_at_home() {
             planner.adopt(
                 None,
                 Some(Program::new(b"x", &["x"])),
-                (Site::Home, Duration::ZERO),
+                Site::Home,
+                Duration::ZERO,
                 start,
             )
         };
@@ -284,7 +285,7 @@ fn a_worker_leaves_before_computing_only_if_its_predecessors_move_has_paid() {
         planner.ended(ticket, &run, lifetime * second);
 
         let program = Some(Program::new(b"x", &["x"]));
-        let next = planner.adopt(None, program, (Site::Home, Duration::ZERO), lifetime * second);
+        let next = planner.adopt(None, program, Site::Home, Duration::ZERO, lifetime * second);
         assert_eq!(planner.proven_memory(next.unwrap()), has_paid.then_some(7));
     }
 }

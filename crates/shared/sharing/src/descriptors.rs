@@ -55,7 +55,8 @@ impl Survey {
     /// Fails if a memfd is locked or unreadable, or if `locate` fails.
     pub fn describe(
         &self,
-        (pid, order): (Pid, &[Pid]),
+        pid: Pid,
+        order: &[Pid],
         files: &[&OpenFile],
         mut locate: impl FnMut(&OpenFile) -> Result<(u64, Vec<u8>), Refusal>,
     ) -> Result<SharedDescriptors, Refusal> {
@@ -106,7 +107,8 @@ impl Survey {
     /// whole memfd and reveals its holes. Fails if a mapping cannot stand in for a missing descriptor.
     pub fn assign_pages(
         &self,
-        (pid, order): (Pid, &[Pid]),
+        pid: Pid,
+        order: &[Pid],
         image: &Image,
         pages: &mut Pages,
     ) -> Result<(), Refusal> {

@@ -31,11 +31,7 @@ impl MemoryFiles {
     /// # Errors
     ///
     /// Fails if a system call fails.
-    pub fn open(
-        &mut self,
-        file: &MemoryFile,
-        (directory, proc): (BorrowedFd<'_>, &str),
-    ) -> io::Result<OwnedFd> {
+    pub fn open(&mut self, file: &MemoryFile, directory: BorrowedFd<'_>, proc: &str) -> io::Result<OwnedFd> {
         let kept = OFlags::ACCMODE | OFlags::APPEND | OFlags::NONBLOCK | OFlags::PATH;
         let flags = OFlags::from_bits_retain(file.flags) & kept;
         let first = match (file.origin, self.created.entry(file.id)) {

@@ -91,11 +91,11 @@ impl Movers {
         let text = format!("moving process {pid} to {name}");
         let (runtime, samples) = (self.runtime.clone(), self.samples.clone());
         let work = move || {
-            let text =
-                match client::move_to(&agents::of_pid(&runtime, pid), pid, (place, &name), false, |_| ()) {
-                    Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
-                    Err(error) => format!("cannot move process {pid}: {error}"),
-                };
+            let text = match client::move_to(&agents::of_pid(&runtime, pid), pid, place, &name, false, |_| ())
+            {
+                Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
+                Err(error) => format!("cannot move process {pid}: {error}"),
+            };
             // The user may have quit already.
             let _ = samples.send(Err(text));
         };

@@ -224,7 +224,7 @@ impl Listener {
                 reply(&socket, Answer::InUse(as_text(self.connections.manage(request))))
             }
             Request::Checkpoint(request) => {
-                crate::migration::checkpoint::serve(&self.migrator, pid, *request, (&socket, incoming))
+                crate::migration::checkpoint::serve(&self.migrator, pid, *request, &socket, incoming)
             }
             Request::HomeJobs => {
                 let mut pids = self.migrator.returned.pids();

@@ -401,7 +401,7 @@ impl Migrator {
 
         self.prepare_failure(&deputy.job_record);
         let mut attempt = |driver: &mut Driver<'_, '_>, files| -> Result<_, Refusal> {
-            let mut home = Home::new(self, (&source, &deputy), why, hook.as_deref_mut());
+            let mut home = Home::new(self, &source, &deputy, why, hook.as_deref_mut());
             home.files = files;
             let mut guests = Guests::new(&source, None, &deputy)?;
             guests.homecoming = Homecoming::begin(self, &source, &deputy);

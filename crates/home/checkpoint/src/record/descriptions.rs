@@ -350,7 +350,7 @@ impl StateRecorder {
                 );
             }
 
-            self.check_sharers((index, open), &kind, is_whole_tree, outsiders)?;
+            self.check_sharers(index, open, &kind, is_whole_tree, outsiders)?;
 
             let former_stream = match (&kind, stream) {
                 (Kind::External, None) if is_whole_tree => self.former_stream(open),
@@ -413,7 +413,8 @@ impl StateRecorder {
     /// Refuses or reports an open file that a restore would separate from a process that is not saved.
     fn check_sharers(
         &mut self,
-        (index, open): (usize, &OpenFile),
+        index: usize,
+        open: &OpenFile,
         kind: &Kind,
         is_whole_tree: bool,
         outsiders: &Outsiders,

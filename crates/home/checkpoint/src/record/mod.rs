@@ -72,7 +72,8 @@ impl StateRecorder {
     /// by its inode ([`Inherited::File`]), `resolve` may reopen it.
     pub fn add<E: ToString>(
         &mut self,
-        (mut guest, image): (MovedGuest, Image),
+        mut guest: MovedGuest,
+        image: Image,
         memory: MemoryRecords,
         resolve: impl Fn(&Inherited) -> Result<OwnedFd, E>,
     ) -> Result<(), Error> {
@@ -104,7 +105,7 @@ impl StateRecorder {
 
             let target = match object {
                 Inherited::Handle { flags, offset, .. } | Inherited::File { flags, offset, .. } => {
-                    let mut open = OpenFile::new(resolve(&object)?, (pid, number), flags)?;
+                    let mut open = OpenFile::new(resolve(&object)?, pid, number, flags)?;
                     let fits = |(identity, lock): &mut ((u64, u64), Lock)| {
                         *identity == open.identity
                             && if lock.is_exclusive {

@@ -370,7 +370,7 @@ impl Survey<'_> {
             // A database trusts its cache while it holds the lock.
             self.objections.push(format!("{changed}, although it was locked"));
         } else if saved.is_written {
-            self.compare_output(saved, usage, (found, current), is_same, changed);
+            self.compare_output(saved, usage, found, current, is_same, changed);
         } else {
             self.changes.notices.push(changed);
         }
@@ -382,7 +382,8 @@ impl Survey<'_> {
         &mut self,
         saved: &SavedFile,
         usage: &Usage,
-        (found, current): (Status, &Path),
+        found: Status,
+        current: &Path,
         is_same: Option<bool>,
         changed: String,
     ) {

@@ -105,7 +105,7 @@ pub(super) fn open_all(
                 Target::Private { object, end } => set_aside(state, opener.end(object, end)?)?,
                 Target::Portable(Inherited::Memory(ref file)) => set_aside(
                     state,
-                    memory.open(file, (CWD, "/proc")).context("its shared memory")?,
+                    memory.open(file, CWD, "/proc").context("its shared memory")?,
                 )?,
                 Target::Portable(Inherited::Borrowed { pid, number }) => {
                     let earlier = state

@@ -153,7 +153,7 @@ impl Temporary {
 
         for_each(names, |name| {
             let (to, mut hasher) = (join(store, name), Hasher::new());
-            copy(guard, (&self.directory, name), &to, DEPTH_MAX, &mut hasher)
+            copy(guard, &self.directory, name, &to, DEPTH_MAX, &mut hasher)
                 .map_err(super::context(format_args!("{name:?}")))?;
 
             let digest = *hasher.finalize().as_bytes();
@@ -208,7 +208,8 @@ fn for_each(names: &BTreeSet<CString>, mut process: impl FnMut(&CStr) -> io::Res
 /// Copies an entry, and adds all that is copied to `hasher`.
 fn copy(
     guard: &Guard,
-    (directory, name): (&File, &CStr),
+    directory: &File,
+    name: &CStr,
     to: &Path,
     depth: usize,
     hasher: &mut Hasher,
@@ -242,7 +243,7 @@ fn copy(
         }
         DirBuilder::new().mode(status.mode() & 0o777 | 0o700).create(to)?;
         for_each(&names(&source)?, |name| {
-            copy(guard, (&source, name), &join(to, name), depth, hasher)
+            copy(guard, &source, name, &join(to, name), depth, hasher)
         })
     })
 }

@@ -524,7 +524,7 @@ impl Attempt<'_> {
             signals::set_blocked(mask);
             return Err(error);
         }
-        self.become_deputy(snapshot, (channel, runtime), incoming, handle_first, title)
+        self.become_deputy(snapshot, channel, runtime, incoming, handle_first, title)
     }
 
     /// Executes the job's program with a plain `execve`, and returns only on failure. Used when `afield run`
@@ -552,7 +552,8 @@ impl Attempt<'_> {
     fn become_deputy(
         &self,
         snapshot: &mut Snapshot,
-        (channel, runtime): (OwnedFd, RuntimeDir),
+        channel: OwnedFd,
+        runtime: RuntimeDir,
         incoming: Incoming,
         handle_first: u64,
         title: Title,

@@ -274,7 +274,7 @@ impl Transaction {
                 found,
                 status,
                 pieces,
-            } => self.rewrite(path, &location.pin()?, (found, status), pieces)?,
+            } => self.rewrite(path, &location.pin()?, found, status, pieces)?,
             Action::Remove(expected) => self.remove(path, &location, expected.as_ref())?,
             Action::RemoveDirectory => {
                 let directory = location.pin()?;
@@ -325,7 +325,8 @@ impl Transaction {
         &mut self,
         path: &Path,
         file: &OwnedFd,
-        (found, status): (&Status, &Status),
+        found: &Status,
+        status: &Status,
         pieces: &[Piece],
     ) -> io::Result<()> {
         let has_contents = found.kind().is_file() && (!pieces.is_empty() || found.size != status.size);

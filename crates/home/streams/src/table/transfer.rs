@@ -46,7 +46,8 @@ impl Streams {
     pub fn append(
         &self,
         handle: u64,
-        (writer, reader): (Option<Pid>, u64),
+        writer: Option<Pid>,
+        reader: u64,
         data: &[u8],
     ) -> Result<bool, CreditExceeded> {
         // The reader's updates must reflect the count and the data together.

@@ -157,9 +157,9 @@ impl Supervisor {
         if !self.running.has_capacity() {
             return;
         }
-        let (ticket, node, reason) = self.place((path, program), process, call.tid);
+        let (ticket, node, reason) = self.place(path, program, process, call.tid);
         self.report.placed(process, command, node, reason);
-        if self.running.begin(process, (ticket, node), before, end).is_err() {
+        if self.running.begin(process, ticket, node, before, end).is_err() {
             self.placing.forget(ticket);
         }
     }
@@ -168,7 +168,8 @@ impl Supervisor {
     /// calling thread in order to send the program there.
     fn place(
         &mut self,
-        (path, program): (Vec<u8>, Program),
+        path: Vec<u8>,
+        program: Program,
         process: Pid,
         thread: Pid,
     ) -> (Ticket, Option<usize>, Reason) {

@@ -136,7 +136,7 @@ impl Supervisor {
         }
         if self
             .running
-            .begin(call.tid, (ticket, node), Duration::ZERO, pidfd)
+            .begin(call.tid, ticket, node, Duration::ZERO, pidfd)
             .is_err()
         {
             self.placing.forget(ticket);

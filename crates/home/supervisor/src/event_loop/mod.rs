@@ -173,7 +173,8 @@ impl Supervisor {
     /// all signals blocked.
     pub fn new(
         spread: Spread,
-        (child, listener): (Pid, Option<OwnedFd>),
+        child: Pid,
+        listener: Option<OwnedFd>,
         pass: u64,
         agent: Option<Result<AgentConnection, String>>,
     ) -> io::Result<Self> {

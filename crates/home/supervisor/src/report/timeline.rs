@@ -79,7 +79,7 @@ impl<W: Write> Trace<W> {
         )
     }
 
-    fn bar(&mut self, track: Track, (start, end): (Duration, Duration), mut event: Value) -> io::Result<()> {
+    fn bar(&mut self, track: Track, start: Duration, end: Duration, mut event: Value) -> io::Result<()> {
         event["ph"] = json!("X");
         event["dur"] = json!((end.as_micros() - start.as_micros()) as u64);
         self.event(track, start, event)
@@ -105,23 +105,19 @@ pub fn write(ledger: &Ledger, queued: Duration, mut out: impl Write) -> io::Resu
     if !queued.is_zero() {
         lanes[0].waiting.push(queued);
         let event = json!({"cat": "wait", "name": "wait in the queue"});
-        trace.bar((0, LANES_MAX / 2), (Duration::ZERO, queued), event)?;
+        trace.bar((0, LANES_MAX / 2), Duration::ZERO, queued, event)?;
     }
     let mut runs: Vec<&Run> = ledger.finished.iter().flatten().collect();
     runs.sort_by_key(|run| run.start);
     let mut last_tracks = HashMap::new();
     for (id, run) in runs.into_iter().enumerate() {
         let track = (run.machine, lanes[run.machine].assign(run));
-        trace.bar(track, (run.start, run.end), describe(ledger, run))?;
+        trace.bar(track, run.start, run.end, describe(ledger, run))?;
         let name = &ledger.machines[run.machine].name;
         let previous = last_tracks.insert(run.pid, track);
         if let (RunStart::Moved(from), Some(previous)) = (run.origin, previous) {
             let name = format!("move from {} to {name}", ledger.machines[from].name);
-            trace.bar(
-                track,
-                (run.start, run.ready),
-                json!({"cat": "move", "name": name}),
-            )?;
+            trace.bar(track, run.start, run.ready, json!({"cat": "move", "name": name}))?;
             // Each end of an arrow must lie inside the bar to which it is attached.
             let arrow =
                 |phase: &str| json!({"ph": phase, "bp": "e", "cat": "move", "name": "move", "id": id});
@@ -130,7 +126,7 @@ pub fn write(ledger: &Ledger, queued: Duration, mut out: impl Write) -> io::Resu
             trace.event(track, run.start + step, arrow("f"))?;
         } else if run.ready > run.start {
             let event = json!({"cat": "wait", "name": "wait for the start on the node"});
-            trace.bar(track, (run.start, run.ready), event)?;
+            trace.bar(track, run.start, run.ready, event)?;
         }
     }
     for (index, (machine, lanes)) in ledger.machines.iter().zip(&lanes).enumerate() {

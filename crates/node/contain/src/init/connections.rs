@@ -75,7 +75,8 @@ pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         return connect_by_path(
             init,
             call,
-            (socket, kind),
+            socket,
+            kind,
             path.split(|byte| *byte == 0).next().unwrap_or_default(),
         );
     }
@@ -185,7 +186,8 @@ fn accept(listener: &OwnedFd, limit: Duration) -> Result<OwnedFd, Errno> {
 fn connect_by_path(
     init: &Init,
     call: &MemberCall,
-    (socket, kind): (OwnedFd, SocketType),
+    socket: OwnedFd,
+    kind: SocketType,
     path: &[u8],
 ) -> Verdict {
     // The kernel reports what is wrong with the path.

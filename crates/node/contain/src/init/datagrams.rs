@@ -48,7 +48,8 @@ struct Entry {
 /// Returns the entry for `key`, whose socket `create` provides if it is new.
 fn entry<K: Copy + Eq + Hash>(
     table: &mut HashMap<K, Entry>,
-    (key, count_max): (K, usize),
+    key: K,
+    count_max: usize,
     create: impl FnOnce() -> Result<OwnedFd, Errno>,
 ) -> Result<&mut Entry, Errno> {
     let (socket, queries) = match table.remove(&key) {
@@ -85,7 +86,7 @@ impl Datagrams {
 
         let mut tables = self.tables.lock();
         let is_first = tables.destinations.is_empty();
-        entry(&mut tables.destinations, (destination, DESTINATIONS_MAX), || {
+        entry(&mut tables.destinations, destination, DESTINATIONS_MAX, || {
             let socket = network::bind(destination, SocketType::DGRAM, false)?;
             if is_first {
                 init.spawn(|init| {
@@ -178,7 +179,7 @@ impl Datagrams {
             .destinations
             .entry(to)
             .and_modify(|entry| entry.used = Instant::now());
-        let flow = entry(&mut tables.flows, (key, FLOWS_MAX), || {
+        let flow = entry(&mut tables.flows, key, FLOWS_MAX, || {
             let (ours, theirs) = net::socketpair(
                 AddressFamily::UNIX,
                 SocketType::SEQPACKET,

@@ -187,7 +187,7 @@ impl Task for Publisher {
 
         self.init.send(&Ok(()))?;
         match self.init.receive_with()?.1.descriptor {
-            Some(job) => tasks.add(Pump::new((job, home), SocketType::STREAM, false, None)),
+            Some(job) => tasks.add(Pump::new(job, home, SocketType::STREAM, false, None)),
             None => super::pump::reset(&home)?,
         }
         Ok(true)

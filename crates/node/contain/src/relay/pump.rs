@@ -40,7 +40,8 @@ struct Flow {
 
 impl Pump {
     pub fn new(
-        (job, home): (OwnedFd, OwnedFd),
+        job: OwnedFd,
+        home: OwnedFd,
         kind: SocketType,
         is_unix: bool,
         service: Option<Service>,

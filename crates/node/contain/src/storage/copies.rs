@@ -143,7 +143,8 @@ impl Storage {
     /// another copy, it calls `free_other_space`. It evicts nothing for a copy that would not fit anyway.
     pub(super) fn admit(
         &self,
-        (size, unwritten): (Amount, Amount),
+        size: Amount,
+        unwritten: Amount,
         free_other_space: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         let space = self.space()?;

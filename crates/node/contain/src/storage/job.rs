@@ -119,7 +119,7 @@ impl JobDirectory {
     }
 
     fn admit(&self, size: Amount, unwritten: Amount, shrink: ShrinkCache) -> io::Result<()> {
-        self.storage.admit((size, unwritten), || {
+        self.storage.admit(size, unwritten, || {
             tree::remove(&self.temporary())?;
             shrink(unwritten)
         })

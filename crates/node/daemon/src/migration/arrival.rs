@@ -37,7 +37,8 @@ const START_TIME_MAX: Duration = Duration::from_secs(60);
 /// later. Returns `false` once home has cancelled the move.
 pub(super) fn arrive(
     moves: &Moves,
-    (guest, precopy): (MovedGuest, bool),
+    guest: MovedGuest,
+    precopy: bool,
     steps: &Receiver<Step>,
     answer: Answer<Result<(), String>>,
 ) -> bool {
@@ -241,13 +242,13 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         })
     };
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
-    moves.join((pid, &sharers), &mut spawn.descriptors);
+    moves.join(pid, &sharers, &mut spawn.descriptors);
     let program = files.get(image.executable as usize).copied();
     programs::adopt(&moves.files, pid, program, || {
         start(moves, pid, Task::Start(Box::new(spawn), Vec::new()))
     })?;
     sharing::note_mapped(&supervisor.proxies, &moves.files, pid, &mapped)?;
-    note(&supervisor.calls, pid, &image, (of_children, death_signal));
+    note(&supervisor.calls, pid, &image, of_children, death_signal);
     note_locks(&supervisor.context, &supervisor.tree, pid, &locked);
     supervisor.tracer.run(move |tracer| {
         tracer
@@ -272,7 +273,7 @@ pub(super) fn note_locks(context: &Context, tree: &Tree, pid: Pid, locked: &[u32
 
 /// Records an arriving guest's `SIGCHLD` disposition and whether it has a parent-death signal. The guest is
 /// also conservatively assumed to have timers and duplicate descriptors.
-pub(super) fn note(calls: &Calls, pid: Pid, image: &Image, (of_children, death_signal): ((bool, u32), bool)) {
+pub(super) fn note(calls: &Calls, pid: Pid, image: &Image, of_children: (bool, u32), death_signal: bool) {
     // A timer that was armed on another machine must interrupt forwarded calls too.
     if !image.timers.is_empty() || image.interval_timers != [(0, 0); 3] {
         calls.note_timer(pid);

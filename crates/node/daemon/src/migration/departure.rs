@@ -82,8 +82,10 @@ pub(super) fn depart(
                 let shared = sharing::describe(
                     &moves.supervisor.context,
                     &moves.supervisor.tree,
-                    (pid, &group),
-                    (&image, &given),
+                    pid,
+                    &group,
+                    &image,
+                    &given,
                     &mut pages,
                 );
                 reply(answer, &shared);

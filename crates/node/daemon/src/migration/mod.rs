@@ -279,14 +279,10 @@ impl Moves {
     /// Starts restoring a guest that is migrating to this node. With `precopy`, the guest still runs
     /// elsewhere, so only its address space is set up at first. Called by the thread that reads frames from
     /// home.
-    pub fn arrive(
-        self: &Arc<Self>,
-        (guest, precopy): (MovedGuest, bool),
-        answer: Answer<Result<(), String>>,
-    ) {
+    pub fn arrive(self: &Arc<Self>, guest: MovedGuest, precopy: bool, answer: Answer<Result<(), String>>) {
         let pid = guest.spawn.pid;
         self.begin(pid, answer, move |moves, steps, answer| {
-            if !arrival::arrive(moves, (guest, precopy), &steps, answer) {
+            if !arrival::arrive(moves, guest, precopy, &steps, answer) {
                 arrival::discard(moves, pid);
             }
         });

@@ -89,7 +89,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     {
         let task = Task::Fork(Box::new(spawn.clone()), Arc::clone(&sibling.template));
         match arrival::start(moves, pid, task) {
-            Ok(()) => return prepare_forked(moves, spawn, image, &mapped, first, (heap, sibling)),
+            Ok(()) => return prepare_forked(moves, spawn, image, &mapped, first, heap, sibling),
             Err(refusal) => debug!("{pid} is not forked from its sibling: {refusal}"),
         }
     }
@@ -142,7 +142,8 @@ fn prepare_forked<'a>(
     image: Image,
     mapped: &[Inherited],
     limit: u32,
-    (mut heap, sibling): (Option<Heap<'a>>, Arc<Sibling>),
+    mut heap: Option<Heap<'a>>,
+    sibling: Arc<Sibling>,
 ) -> Result<(Restore, Precopy<'a>), Refusal> {
     let (tracer, pid) = (&moves.supervisor.tracer, spawn.pid);
     let number = limit - 2;
@@ -250,7 +251,7 @@ impl Precopy<'_> {
             true => self.adapt_fork(moves, &spawn, restore)?,
             false => restore,
         };
-        arrival::note(&supervisor.calls, pid, &image, (of_children, death_signal));
+        arrival::note(&supervisor.calls, pid, &image, of_children, death_signal);
 
         // Files mapped since the pre-copy started are opened along with the guest's descriptors.
         let mut descriptors = spawn.descriptors;
@@ -310,7 +311,7 @@ impl Precopy<'_> {
         let (template, restore) =
             tracer.run(move |tracer| (tracer.migrations.fork_template(pid, &mut restore), restore))?;
         match template {
-            Ok(template) => heap.leave(template, pages, (&self.spawn, &self.seekable)),
+            Ok(template) => heap.leave(template, pages, &self.spawn, &self.seekable),
             Err(refusal) => debug!("{pid} leaves no template: {refusal}"),
         }
         Ok(restore)

@@ -128,8 +128,10 @@ pub(super) fn deferred(
 pub(super) fn describe(
     context: &Context,
     tree: &Tree,
-    (pid, order): (Pid, &[Pid]),
-    (image, given): (&Image, &[u32]),
+    pid: Pid,
+    order: &[Pid],
+    image: &Image,
+    given: &[u32],
     pages: &mut Pages,
 ) -> Result<SharedDescriptors, Refusal> {
     let leader = context.guests.leader_of(pid).ok_or("it has ended")?;
@@ -144,8 +146,8 @@ pub(super) fn describe(
     {
         return Err(changed());
     }
-    survey.assign_pages((pid, order), image, pages)?;
-    survey.describe((pid, order), &files, |file| {
+    survey.assign_pages(pid, order, image, pages)?;
+    survey.describe(pid, order, &files, |file| {
         Ok((
             inode_of(tree, file.tid, file.number).ok_or_else(changed)?,
             Vec::new(),
@@ -228,7 +230,7 @@ impl Moves {
     /// Restores memory sharing between guests that migrate to this node together. The guests in `earlier`
     /// arrived before guest `pid` and have already recreated their memfds. `descriptors` is updated so that
     /// `pid` reopens those memfds. The memfds of `pid` are in turn recorded for guests that arrive later.
-    pub(super) fn join(&self, (pid, earlier): (Pid, &[Pid]), descriptors: &mut [Descriptor]) {
+    pub(super) fn join(&self, pid: Pid, earlier: &[Pid], descriptors: &mut [Descriptor]) {
         let arriving = &mut self.lock().arriving;
         let mut own = HashMap::new();
         for Descriptor { number, object } in descriptors {

@@ -259,7 +259,7 @@ impl Heap<'_> {
     }
 
     /// Makes `template` that of the worker's family.
-    pub(super) fn leave(self, template: Template, pages: Pages, (spawn, seekable): (&Spawn, &[u32])) {
+    pub(super) fn leave(self, template: Template, pages: Pages, spawn: &Spawn, seekable: &[u32]) {
         self.siblings.insert(Sibling {
             template: Arc::new(template),
             seekable: seekable.to_vec(),

@@ -71,8 +71,10 @@ pub(super) fn serve(
                     &sharing::describe(
                         &supervisor.context,
                         &supervisor.tree,
-                        (pid, &group),
-                        (image, &given),
+                        pid,
+                        &group,
+                        image,
+                        &given,
                         &mut pages,
                     ),
                 );

@@ -289,7 +289,7 @@ fn open_all(
                 rustix::io::fcntl_dupfd_cloexec(&end, base)?
             }
             (None, Inherited::Memory(file)) => {
-                rustix::io::fcntl_dupfd_cloexec(memory.open(file, (hidden.as_fd(), HIDDEN_PROC))?, base)?
+                rustix::io::fcntl_dupfd_cloexec(memory.open(file, hidden.as_fd(), HIDDEN_PROC)?, base)?
             }
             (None, _) => without_ptrace(|| open(descriptor, hidden, base))?,
         };

@@ -48,7 +48,8 @@ pub(super) fn stage(
     session: Pid,
     channel: UnixStream,
     session_end: SessionEnd,
-    (has_account, contained): (bool, Option<&Terms>),
+    has_account: bool,
+    contained: Option<&Terms>,
 ) -> Result<(), SandboxError> {
     match enter(hello, loan, session, &channel, has_account, contained) {
         Ok((devices, mut errors)) => {

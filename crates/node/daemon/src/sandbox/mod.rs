@@ -175,7 +175,8 @@ impl Sandbox {
                 session,
                 theirs,
                 session_end,
-                (terms.has_account, contained.as_ref()),
+                terms.has_account,
+                contained.as_ref(),
             ) {
                 Ok(()) => 0,
                 Err(_) => 1,

@@ -424,7 +424,7 @@ impl ReceiveTarget {
             next: 0,
             received,
         };
-        let put = self.put_messages(calls, in_flight, (call, reply), &messages, &mut installed);
+        let put = self.put_messages(calls, in_flight, call, reply, &messages, &mut installed);
         for object in &objects[installed.next..] {
             release(calls, in_flight, call, object, self.how);
         }
@@ -437,7 +437,8 @@ impl ReceiveTarget {
         &self,
         calls: &Calls,
         in_flight: &DescriptorsInFlight,
-        (call, reply): (&Call, &Reply),
+        call: &Call,
+        reply: &Reply,
         messages: &[Incoming<'_>],
         installed: &mut Installed<'_>,
     ) -> Result<(), Errno> {
@@ -605,7 +606,7 @@ fn install(
 
     let place = object.location.as_ref();
     if let Some(given) =
-        place.and_then(|place| open(&calls.tree, &calls.installer, call, (handle, flags), place, how))
+        place.and_then(|place| open(&calls.tree, &calls.installer, call, handle, flags, place, how))
     {
         // Only an `O_PATH` descriptor has no state to share.
         if given.in_socket {
@@ -637,7 +638,8 @@ fn open(
     tree: &Tree,
     installer: &Installer,
     call: &Call,
-    (original, flags): (u64, u32),
+    original: u64,
+    flags: u32,
     place: &message::FileLocation,
     how: InstallOptions,
 ) -> Option<InstalledDescriptor> {

@@ -228,7 +228,8 @@ fn pace(context: &Context, call: &InterceptedCall, bytes: usize) -> Verdict {
     pacing::pace(
         context,
         link,
-        (call.pid, bytes),
+        call.pid,
+        bytes,
         Box::new(move || respond(&listener, &notification, answer)),
     );
     Verdict::Later

@@ -126,7 +126,7 @@ impl Streams {
             Ok(())
         };
         match may_wait
-            .then(|| self.read_in_order(proxies, flow, (handle, read.pid), (read.size, read.how), give))
+            .then(|| self.read_in_order(proxies, flow, handle, read.pid, (read.size, read.how), give))
         {
             Some(Read::Some(_)) => {
                 self.blocked.lock().remove(&read.id);

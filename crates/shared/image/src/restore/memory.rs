@@ -213,7 +213,7 @@ impl Restore {
 
     /// Injects a system call for each mapping that satisfies `flags & mask == value`. The arguments are the
     /// mapping's address, its length and `argument`. Returns whether all calls succeeded.
-    fn call_where(&mut self, (mask, value): (u32, u32), call: u32, argument: u64) -> Result<bool, Error> {
+    fn call_where(&mut self, mask: u32, value: u32, call: u32, argument: u64) -> Result<bool, Error> {
         let mappings = self.image.mappings.iter();
         let calls: Vec<Call> = mappings
             .filter(|mapping| mapping.flags & mask == value && !mapping.is_kernel())
@@ -230,7 +230,7 @@ impl Restore {
     /// may be built without some of them.
     fn give_advice(&mut self, mask: u32) -> Result<(), Error> {
         for &(flag, advice) in ADVICE.iter().filter(|(flag, _)| flag & mask != 0) {
-            self.call_where((flag, flag), nr::MADVISE, advice as u64)?;
+            self.call_where(flag, flag, nr::MADVISE, advice as u64)?;
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl Restore {
     /// Locks and seals mappings. Nothing is mapped or changed after this.
     pub(super) fn lock_mappings(&mut self) -> Result<(), Error> {
         let future = Call::new(nr::MLOCKALL, [self.image.future_locks.into()]);
-        if !self.call_where((flags::LOCKED, flags::LOCKED), nr::MLOCK2, LOCK_ON_FAULT)?
+        if !self.call_where(flags::LOCKED, flags::LOCKED, nr::MLOCK2, LOCK_ON_FAULT)?
             || self.image.future_locks != 0 && self.injector.call(&self.caller, future)? != 0
         {
             return Err(Refusal::state(rows::LOCKS_BEYOND_LIMIT, ""));
@@ -372,12 +372,13 @@ impl Restore {
 
         // This fails for inaccessible pages, but sets their flags nonetheless.
         self.call_where(
-            (flags::LOCKED | flags::LOCKED_ON_FAULT, flags::LOCKED),
+            flags::LOCKED | flags::LOCKED_ON_FAULT,
+            flags::LOCKED,
             nr::MLOCK2,
             0,
         )?;
 
-        match self.call_where((flags::SEALED, flags::SEALED), nr::MSEAL, 0)? {
+        match self.call_where(flags::SEALED, flags::SEALED, nr::MSEAL, 0)? {
             true => Ok(()),
             false => Err(Refusal::state(rows::SEALS, "")),
         }

@@ -120,7 +120,7 @@ impl Census {
         let mut census = Self::default();
         let numbers = super::numbers_in(&format!("{tid}/fdinfo"));
         let read =
-            numbers.map(|all| census.extend((tid, tid), all.into_iter().map(|number| (number, Vec::new()))));
+            numbers.map(|all| census.extend(tid, tid, all.into_iter().map(|number| (number, Vec::new()))));
         census.note(tid, read);
         census
     }
@@ -145,7 +145,7 @@ impl Census {
         self.note(pid, read);
     }
 
-    fn extend(&mut self, (pid, tid): (Pid, Pid), links: impl IntoIterator<Item = (u32, Vec<u8>)>) {
+    fn extend(&mut self, pid: Pid, tid: Pid, links: impl IntoIterator<Item = (u32, Vec<u8>)>) {
         self.references
             .extend(links.into_iter().map(|(number, link)| Reference {
                 pid,
@@ -176,7 +176,7 @@ impl Census {
                 Err(_) if is_exiting(tid) => continue,
                 links => links?,
             };
-            self.extend((pid, tid), links);
+            self.extend(pid, tid, links);
             read.push(tid);
         }
         Ok(())

@@ -78,7 +78,8 @@ impl Planner {
         &mut self,
         ancestor: Option<Ticket>,
         program: Option<Program>,
-        (site, cpu): (Site, Duration),
+        site: Site,
+        cpu: Duration,
         now: Duration,
     ) -> Option<Ticket> {
         let above = ancestor.and_then(|ticket| self.tickets.get(&ticket.0));

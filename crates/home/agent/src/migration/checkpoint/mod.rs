@@ -34,7 +34,8 @@ pub(crate) fn serve(
     migrator: &Arc<Migrator>,
     client: Pid,
     request: CheckpointRequest,
-    (socket, mut incoming): (&UnixStream, Incoming),
+    socket: &UnixStream,
+    mut incoming: Incoming,
 ) -> Result<(), ChannelError> {
     let send = |reply: &Reply| channel::send_control(socket.as_fd(), 0, reply, None);
     let mut watcher = |progress| send(&Reply::Progress(progress)).map_err(|_| MoveError::Cancelled);

@@ -276,7 +276,7 @@ impl<'a> Series<'a> {
                 if let Some(scheduled) = self.scheduled.filter(|_| is_guest) {
                     handles.extend(scheduled.note_handles(&guest, &resolve)?);
                 }
-                recorder.add((guest, image), memory, resolve)?;
+                recorder.add(guest, image, memory, resolve)?;
                 Ok(output.copy(pid, member)??)
             });
             recorded.map_err(|refusal| members.blame(pid, refusal))?;

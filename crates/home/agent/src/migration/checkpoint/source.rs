@@ -143,21 +143,20 @@ impl Source for Stored<'_> {
         // The inode numbers that the node sees depend on its mounts.
         target.export.announce_mounts().map_err(MoveError::from)?;
 
-        let (guest, image) =
-            self.checkpoint
-                .guest((process, pid), descriptors, &new.lock_owners, |index| {
-                    let path = self.request.paths.get(index).ok_or(MoveError::NOT_SAVED)?;
-                    let file = std::fs::symlink_metadata(path).map_err(|source| {
-                        afield_checkpoint::Error::System {
-                            what: path.display().to_string(),
-                            source,
-                        }
+        let (guest, image) = self
+            .checkpoint
+            .guest(process, pid, descriptors, &new.lock_owners, |index| {
+                let path = self.request.paths.get(index).ok_or(MoveError::NOT_SAVED)?;
+                let file =
+                    std::fs::symlink_metadata(path).map_err(|source| afield_checkpoint::Error::System {
+                        what: path.display().to_string(),
+                        source,
                     })?;
-                    Ok::<_, MoveError>((
-                        path.clone().into_vec(),
-                        target.export.files().tree.inode_shown(file.dev(), file.ino()),
-                    ))
-                })?;
+                Ok::<_, MoveError>((
+                    path.clone().into_vec(),
+                    target.export.files().tree.inode_shown(file.dev(), file.ino()),
+                ))
+            })?;
 
         let deputy = Arc::new(DeputyEntry::new(
             pid,

@@ -67,7 +67,8 @@ impl Migration<'_> {
     pub(super) fn unpack(
         &self,
         Snapshot { guest, image }: Snapshot,
-        (precopy, pieces): (VecDeque<Vec<u8>>, VecDeque<Vec<u8>>),
+        precopy: VecDeque<Vec<u8>>,
+        pieces: VecDeque<Vec<u8>>,
         shared: &mut SharedFiles,
     ) -> Result<Guest, MoveError> {
         let mut restore_spec = RestoreSpec {

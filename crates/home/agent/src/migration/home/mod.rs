@@ -98,7 +98,8 @@ struct Group<'a> {
 impl<'a, 'b> Home<'a, 'b> {
     pub(super) fn new(
         migrator: &'a Migrator,
-        (session, named): (&'a Arc<Session>, &'a DeputyEntry),
+        session: &'a Arc<Session>,
+        named: &'a DeputyEntry,
         why: ReturnReason<'a>,
         before_it_runs: Option<&'a mut BeforeResume<'b>>,
     ) -> Self {
@@ -242,7 +243,7 @@ impl Target for Home<'_, '_> {
             )));
         }
 
-        let mut guest = member.unpack(snapshot, (precopy, pieces), &mut group.shared)?;
+        let mut guest = member.unpack(snapshot, precopy, pieces, &mut group.shared)?;
         member.rehearse(&mut guest)?;
         group.completed.insert(pid, (member, guest));
         Ok(())

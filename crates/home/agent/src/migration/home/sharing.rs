@@ -63,7 +63,7 @@ impl SharedFiles {
     ) -> io::Result<Option<OwnedFd>> {
         let is_wanted = self.wanted.contains(&slot);
         let file = match object {
-            Inherited::Memory(file) if file.origin.is_none() => self.memory.open(file, (CWD, "/proc"))?,
+            Inherited::Memory(file) if file.origin.is_none() => self.memory.open(file, CWD, "/proc")?,
             Inherited::Borrowed { pid, number } => self
                 .opened
                 .get(&(*pid, *number))

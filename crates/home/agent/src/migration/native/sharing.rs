@@ -121,7 +121,7 @@ impl SharedObjects {
         }
 
         self.survey
-            .describe((pid, &self.order), &self.survey.carried(pid), |file| {
+            .describe(pid, &self.order, &self.survey.carried(pid), |file| {
                 let path = self.paths.get(&file.object.id).cloned().flatten();
                 Ok((
                     0,
@@ -133,7 +133,7 @@ impl SharedObjects {
     }
 
     pub(super) fn assign_pages(&self, pid: Pid, image: &Image, pages: &mut Pages) -> Result<(), Refusal> {
-        self.survey.assign_pages((pid, &self.order), image, pages)
+        self.survey.assign_pages(pid, &self.order, image, pages)
     }
 
     /// Fails if a process that the survey could not inspect may use memory that the move would copy.

@@ -40,17 +40,13 @@ fn output_is_delivered_and_counted() {
     let first = only(&payload).head;
     assert_eq!((first.flags.get(), first.ready.get()), (FULL_STATE | OUTPUT, OUT));
     let credit = first.limit.get() as usize;
-    assert!(
-        streams
-            .append(HANDLE, (Some(PID), 0), &vec![b'x'; credit])
-            .unwrap()
-    );
+    assert!(streams.append(HANDLE, Some(PID), 0, &vec![b'x'; credit]).unwrap());
     assert!(is_clear(&streams));
     // The pipe has not been read, so there is no new credit and further writes go through the deputy.
     assert_eq!(stream_updates(&streams), []);
     assert!(!streams.defer_exit(exit()));
     reader.read_exact(&mut vec![0; credit]).unwrap();
-    streams.append(HANDLE, (Some(PID), 0), b"more").unwrap();
+    streams.append(HANDLE, Some(PID), 0, b"more").unwrap();
     assert_eq!(
         only(&stream_updates(&streams)).head.flags.get(),
         FULL_STATE | OUTPUT
@@ -97,11 +93,11 @@ fn backlogged_lines_stay_whole_and_delay_writer_exit() {
     stream_updates(&streams);
     let mut lines = 0;
     while is_clear(&streams) {
-        streams.append(HANDLE, (Some(PID), 0), &[b'a'; LINE]).unwrap();
+        streams.append(HANDLE, Some(PID), 0, &[b'a'; LINE]).unwrap();
         lines += 1;
     }
     for _ in 0..50 {
-        streams.append(HANDLE, (Some(PID), 0), &[b'a'; LINE]).unwrap();
+        streams.append(HANDLE, Some(PID), 0, &[b'a'; LINE]).unwrap();
         lines += 1;
     }
     let others = [
@@ -145,7 +141,7 @@ fn output_waits_for_pending_deputy_operations() {
     assert_eq!(streams.awaits(HANDLE, PID, || None), None);
     for (order, text) in (1..).zip(["first ", "second ", "last"]) {
         assert_eq!(streams.awaits(HANDLE, PID, || Some(order)), Some(order));
-        streams.append(HANDLE, (Some(PID), 0), text.as_bytes()).unwrap();
+        streams.append(HANDLE, Some(PID), 0, text.as_bytes()).unwrap();
         stream_updates(&streams);
         assert!(!is_clear(&streams));
         if text == "first " {
@@ -192,7 +188,7 @@ fn file_writes_use_the_shared_offset() {
         afield_runner::skip("the disk is nearly full");
     }
     (&file).write_all(b"before ").unwrap();
-    streams.append(HANDLE, (Some(PID), 0), b"between").unwrap();
+    streams.append(HANDLE, Some(PID), 0, b"between").unwrap();
     (&file).write_all(b" after").unwrap();
     let mut text = [0; 20];
     std::os::unix::fs::FileExt::read_exact_at(&file, &mut text, 0).unwrap();

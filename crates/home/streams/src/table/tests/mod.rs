@@ -78,7 +78,7 @@ fn fill(streams: &Streams, guest: &TcpStream) -> usize {
     let mut written = 0;
     loop {
         while is_clear(streams) {
-            streams.append(HANDLE, (Some(PID), 0), &[3; 60_000]).unwrap();
+            streams.append(HANDLE, Some(PID), 0, &[3; 60_000]).unwrap();
             written += 60_000;
         }
         let mut polls = [PollFd::new(guest, PollFlags::OUT)];
@@ -229,7 +229,7 @@ fn writes_are_delivered_and_counted() {
     let streams = Streams::new().unwrap();
     begin(&streams, &guest);
     let before = only(&stream_updates(&streams)).head.limit.get();
-    streams.append(HANDLE, (Some(PID), 0), b"answer").unwrap();
+    streams.append(HANDLE, Some(PID), 0, b"answer").unwrap();
     let mut bytes = [0; 6];
     peer.read_exact(&mut bytes).unwrap();
     assert_eq!(&bytes, b"answer");

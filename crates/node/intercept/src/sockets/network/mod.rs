@@ -159,7 +159,7 @@ pub(super) fn after_connect(
     let (descriptors, sockets) = (Arc::clone(descriptors), Arc::clone(sockets));
     Some(Box::new(move |calls, call, reply| {
         if reply.result == Errno::EREMOTE.negated() {
-            return leave_home(calls, &descriptors, &sockets, call, (number, handle), address);
+            return leave_home(calls, &descriptors, &sockets, call, number, handle, address);
         }
 
         if [Errno::SUCCESS, Errno::EINPROGRESS, Errno::EINTR]
@@ -178,7 +178,8 @@ fn leave_home(
     descriptors: &Descriptors,
     sockets: &Sockets,
     call: Call,
-    (number, handle): (u32, u64),
+    number: u32,
+    handle: u64,
     address: SocketAddr,
 ) {
     if let Err(errno) = guard::check_destination(&calls.context, call.pid, address) {
@@ -215,7 +216,7 @@ fn leave_home(
         let outcome = outcome.inspect_err(|refusal| debug!("a socket of {}: {refusal:?}", call.pid));
         repeat(calls, call, outcome.map(drop).map_err(|_| Obstacle::Shared));
     });
-    promotion::substitute(calls, &sockets.promotions, call, (number, handle), socket, then);
+    promotion::substitute(calls, &sockets.promotions, call, number, handle, socket, then);
 }
 
 /// Returns whether the caller may have several descriptors for `handle`.

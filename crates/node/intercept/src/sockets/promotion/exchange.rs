@@ -245,9 +245,11 @@ impl Promotion {
             if let Some(holding) = self.holdings.iter().find(is_its) {
                 let of_guest = injected.entry(mapping.pid).or_default();
                 of_guest.push(InjectedCall::map(
-                    (mapping.start, mapping.length),
+                    mapping.start,
+                    mapping.length,
                     mapping.protection,
-                    (holding.number, mapping.offset),
+                    holding.number,
+                    mapping.offset,
                 ));
             }
         }
@@ -255,7 +257,7 @@ impl Promotion {
         let Self { turn, then, .. } = self;
         // Release the prepared message; the restarted call builds it again.
         drop(then);
-        calls.quiesce(Vec::new(), (None, false), move |calls, _| {
+        calls.quiesce(Vec::new(), None, false, move |calls, _| {
             calls.inject_calls(injected.into_iter().collect(), move |calls, _| {
                 files::watch_seeks(&calls.tracer, seeking);
                 drop(turn);

@@ -111,7 +111,7 @@ pub(in crate::sockets) fn begin_files(
     let passed = files.iter().map(|file| (file.index, file.number));
     let what = (things.collect(), passed.collect(), Vec::new());
 
-    enter(calls, promotions, call, what, (Vec::new(), None), then);
+    enter(calls, promotions, call, what, Vec::new(), None, then);
 }
 
 /// Asks the node's ptrace thread to intercept `lseek` in the guest thread that made `call`. Interception
@@ -134,13 +134,7 @@ pub(super) fn when_watched(
 impl Promotion {
     /// Asks home to open the file behind the guest's descriptor `number`, with the same flags and offset. The
     /// guest can then share the open file description with processes at home.
-    pub(super) fn open_file(
-        mut self,
-        calls: &Arc<Calls>,
-        call: Call,
-        thing: usize,
-        (number, node): (u32, u64),
-    ) {
+    pub(super) fn open_file(mut self, calls: &Arc<Calls>, call: Call, thing: usize, number: u32, node: u64) {
         let Some((descriptor, flags)) =
             look_up(call.tid, number).zip(self.first(thing, 0).map(|holding| holding.flags))
         else {
@@ -181,7 +175,7 @@ impl Promotion {
                 .last_chunk()
                 .map_or(0, |size| u64::from_le_bytes(*size));
             calls.proxies.handles().set_size(handle, size);
-            self.made_file(calls, call, thing, (handle, flags, offset));
+            self.made_file(calls, call, thing, handle, flags, offset);
         };
         let how = u64::from(flags & REOPEN_FLAGS);
         let (variant, locked) = locked.as_ref().map_or((Variant::Replacement, &[][..]), |locked| {

@@ -53,7 +53,7 @@ pub(super) fn open(context: &Context, call: &Call, number: u32) -> Result<OwnedF
 }
 
 /// Copies a guest's memfd to home. `number` is the guest's descriptor for the memfd.
-pub(super) fn copy(calls: &Arc<Calls>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
+pub(super) fn copy(calls: &Arc<Calls>, call: Call, number: u32, link: &[u8], then: OnCopied) {
     let memory = open(&calls.context, &call, number).and_then(|file| contents::of_memory(file, link));
     let (memory, descriptor) = match (memory, look_up(call.tid, number)) {
         (Ok(memory), Some(descriptor)) => (memory, descriptor),

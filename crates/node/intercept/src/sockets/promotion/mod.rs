@@ -165,7 +165,8 @@ pub(super) fn begin(
         promotions,
         call,
         (things, passed.collect(), promises),
-        (sockets, None),
+        sockets,
+        None,
         then,
     );
 }
@@ -176,7 +177,8 @@ pub(super) fn substitute(
     calls: &Calls,
     promotions: &Arc<Promotions>,
     call: Call,
-    (number, handle): (u32, u64),
+    number: u32,
+    handle: u64,
     socket: OwnedFd,
     then: OnPromoted,
 ) {
@@ -190,7 +192,8 @@ pub(super) fn substitute(
         promotions,
         call,
         what,
-        (Vec::new(), Some((handle, socket))),
+        Vec::new(),
+        Some((handle, socket)),
         then,
     );
 }
@@ -208,7 +211,8 @@ fn enter(
     promotions: &Arc<Promotions>,
     call: Call,
     (things, passed, promises): (Vec<Object>, Vec<(usize, u32)>, Vec<u64>),
-    (sockets, substitute): (Vec<u64>, Option<(u64, OwnedFd)>),
+    sockets: Vec<u64>,
+    substitute: Option<(u64, OwnedFd)>,
     then: OnPromoted,
 ) {
     // A message may carry one open file twice, as standard output and error.
@@ -404,7 +408,7 @@ impl Promotion {
     /// to home only while all guests that hold it are paused.
     fn await_quiescence(self, calls: &Arc<Calls>, call: Call, new: Vec<Pid>, later: bool) {
         let sender = call.tid;
-        calls.quiesce(new, (Some(sender), later), move |calls, there| match there {
+        calls.quiesce(new, Some(sender), later, move |calls, there| match there {
             true => self.quiesce_holders(calls, call),
             false => self.fail(calls, call, Refusal::Failed(Errno::ESRCH)),
         });
@@ -455,7 +459,7 @@ impl Promotion {
         }
         match self.objects[thing] {
             Object::Memory(_) | Object::Sealed(_) => return self.make_memory(calls, call, thing),
-            Object::File(number, node) => return self.open_file(calls, call, thing, (number, node)),
+            Object::File(number, node) => return self.open_file(calls, call, thing, number, node),
             _ => {}
         }
         let request = match self.request_for(calls, thing) {
@@ -518,9 +522,9 @@ impl Promotion {
             };
             calls.proxies.handles().add(handle, ObjectKind::File, offset);
             calls.proxies.handles().set_size(handle, size);
-            self.made_file(calls, call, thing, (handle, flags, offset));
+            self.made_file(calls, call, thing, handle, flags, offset);
         };
-        memory::copy(calls, call, (number, &link), Box::new(then));
+        memory::copy(calls, call, number, &link, Box::new(then));
     }
 
     /// Records that home has reopened a guest's file as `handle`, so that processes at home can share the
@@ -533,7 +537,9 @@ impl Promotion {
         calls: &Arc<Calls>,
         call: Call,
         thing: usize,
-        (handle, flags, offset): (u64, u32, i64),
+        handle: u64,
+        flags: u32,
+        offset: i64,
     ) {
         self.turn.made.push(handle);
         self.ends.push(End {

@@ -109,7 +109,8 @@ impl Calls {
     pub(super) fn quiesce(
         self: &Arc<Self>,
         pids: Vec<Pid>,
-        (sender, later): (Option<Pid>, bool),
+        sender: Option<Pid>,
+        later: bool,
         then: impl FnOnce(&Arc<Self>, bool) + Send + 'static,
     ) {
         let own = Arc::clone(self);
@@ -219,7 +220,7 @@ impl QuiesceGuard {
     /// false if that takes longer than `limit`.
     pub fn quiesce(&self, pid: Pid, limit: Duration) -> bool {
         let (sender, still) = channel();
-        self.calls.quiesce(vec![pid], (None, false), move |_, _| {
+        self.calls.quiesce(vec![pid], None, false, move |_, _| {
             // The caller may have timed out.
             let _ = sender.send(());
         });
