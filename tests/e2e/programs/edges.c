@@ -86,14 +86,17 @@ static void descriptor(const char *name, int fd, int files) {
   C(fcntl(fd, F_DUPFD, 1 << 30));
   C(fcntl(fd, F_DUPFD, -1));
   C(fcntl(fd, 999));
-  struct flock l = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
+  // Some of these inodes are machine-wide, so each run locks a byte of its own.
+  unsigned byte = 0;
+  getentropy(&byte, sizeof byte);
+  struct flock l = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = byte, .l_len = 1};
   C(fcntl(fd, F_GETLK, &l));
   printf("%s lock %d %d\n", of, l.l_type, l.l_whence);
-  l = (struct flock){.l_type = F_RDLCK};
+  l = (struct flock){.l_type = F_RDLCK, .l_start = byte, .l_len = 1};
   C(fcntl(fd, F_SETLK, &l));
   l.l_type = 9;
   C(fcntl(fd, F_SETLK, &l));
-  l = (struct flock){.l_type = F_WRLCK};
+  l = (struct flock){.l_type = F_WRLCK, .l_start = byte, .l_len = 1};
   H(fcntl(fd, F_OFD_SETLK, &l));
   l.l_pid = 1;
   C(fcntl(fd, F_OFD_GETLK, &l));
