@@ -68,6 +68,28 @@ fn tokens_and_names_go_between_homes() {
     arena.expect_clean();
 }
 
+#[test]
+fn a_name_outlasts_the_registries_that_are_killed() {
+    let script = r#"
+    $(as a) $AFIELD name --at n1,n2,n3 publish --address here service -- sh -c 'read go < go' & service=$!
+    for node in n1 n2 n3; do
+        until $(as b) $AFIELD name --at $node find service > /dev/null 2>&1; do sleep 0.01; done
+    done
+    for killed in $node1 $node2; do
+        kill -KILL $killed; wait $killed 2> /dev/null
+        $(as b) $AFIELD name --at n1,n2,n3 find service
+    done
+    echo > go; wait $service; echo "service: $?"
+    for home in a b; do $(as $home) $AFIELD agent stop; done
+    $(as 3) $AFIELD agent stop --force --runtime-dir $PWD/3/shared
+    kill $node3"#;
+
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    let printed = prints(&arena, &format!("mkfifo go; {HOMES}{script}"));
+    assert_eq!(printed, "here\nhere\nservice: 0\n");
+    arena.expect_clean();
+}
+
 /// A lock holder that is cut off from home loses its `afield lock` when the lease expires, and is notified on
 /// reconnection.
 #[test]
