@@ -122,8 +122,8 @@ fn measure(
         let copied =
             cluster::copy(u64::from(mebibytes) << 20, far.line, None).map_err(Failure::workload_command)?;
         let begun = Instant::now();
-        let target = ((to != "home").then_some(Place::Embedded), to);
-        let moved = client::move_to(&far.runtime(), Pid::of(&held.0), target, false, |_| ())
+        let place = (to != "home").then_some(Place::Embedded);
+        let moved = client::move_to(&far.runtime(), Pid::of(&held.0), place, to, false, |_| ())
             .map_err(Failure::workload_command)?;
         totals.push(begun.elapsed().as_nanos() as u64);
         pauses.push(moved.pause.as_nanos() as u64);

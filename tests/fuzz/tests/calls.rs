@@ -294,7 +294,11 @@ impl Node for StubPeer {
         Ok(())
     }
 
-    fn precopy(&self, _: Pid, _: Answer<Result<(MovedGuest, u64), migration::Refusal>>) -> Result<(), ()> {
+    fn precopy(
+        &self,
+        _: Pid,
+        _: Answer<Result<migration::PrecopyStart, migration::Refusal>>,
+    ) -> Result<(), ()> {
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use afield_dial::trust::TrustedNodes;
 use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Stopped};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::Status;
 use afield_sync::Mutex;
 use afield_text::{counted, printable};
@@ -122,7 +122,7 @@ fn grants(options: &Options) -> afield_agent::Grants {
 /// If the reload fails, the closure returns the nodes of the last valid configuration, so that guests can
 /// still migrate. Nodes with `restrict = true` are then omitted, because their access limits cannot be
 /// loaded.
-fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
+fn known_nodes(options: &Options) -> impl Fn() -> Vec<NamedNode> + use<> {
     let options = options.clone();
     let last_valid = <Mutex<_>>::new(Vec::new());
     move || {
@@ -131,7 +131,7 @@ fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
             .and_then(|mut settings| {
                 let nodes = places(&mut settings, &[])?;
                 // A node's restrictions could not be read from the damaged file either.
-                let unrestricted = nodes.iter().filter(|(place, _)| settings.grant(place).is_none());
+                let unrestricted = nodes.iter().filter(|node| settings.grant(&node.place).is_none());
                 *last_valid.lock() = unrestricted.cloned().collect();
                 Ok(nodes)
             });

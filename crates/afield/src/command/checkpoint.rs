@@ -13,7 +13,7 @@ use afield_linux::Pid;
 use afield_proto::checkpoint::{self as requests, SaveRequest, Schedule};
 use afield_text::counted;
 
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::Progress;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
@@ -201,7 +201,7 @@ pub fn begin_periodic(
     super::resources::add(&mut Default::default(), &settings.on.value, &settings, options)?;
     if options.view.has_layers()
         || !super::view::of_job(&options.view, &settings)?.is_plain()
-        || places.iter().any(|(place, _)| settings.grant(place).is_some())
+        || places.iter().any(|node| settings.grant(&node.place).is_some())
     {
         return Err(failure(
             "--checkpoint-every cannot be combined with layers or a restricted node, because a restored process would not be confined",
@@ -245,7 +245,7 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
         afield_proto::print_notice(format!(
             "{why}; using the embedded node (`--force` prevents that)"
         ));
-        nodes.push((Place::Embedded, "embedded".to_owned()));
+        nodes.push(NamedNode::embedded());
     }
 
     afield_linux::features::check_home()
@@ -304,10 +304,10 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     options.config = schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
     let mut nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
-    let avoids_home = (schedule.node.as_ref()).is_some_and(|(place, _)| *place != Place::Embedded)
+    let avoids_home = (schedule.node.as_ref()).is_some_and(|node| node.place != Place::Embedded)
         && Settings::load(&options).is_ok_and(|settings| !settings.scheduling.compute_at_home.value);
     if avoids_home {
-        nodes.retain(|(place, _)| *place != Place::Embedded);
+        nodes.retain(|node| node.place != Place::Embedded);
     }
     if avoids_home && nodes.is_empty() {
         return Err(failed(&format!(
@@ -320,7 +320,7 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
         nodes.clear();
     }
     if nodes.is_empty() && restore::node_needed(&checkpoint).is_some() {
-        nodes.push((Place::Embedded, "embedded".to_owned()));
+        nodes.push(NamedNode::embedded());
     }
 
     let repeated = Duration::from_micros(requests::now_us().saturating_sub(checkpoint.state.taken_us));
@@ -356,24 +356,24 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
 /// are any, appends a node on the home machine itself as a last resort.
 fn usable_nodes(
     runtime: &RuntimeDir,
-    first: Option<&(Place, String)>,
+    first: Option<&NamedNode>,
     options: &Options,
-) -> Result<Vec<(Place, String)>, Failure> {
+) -> Result<Vec<NamedNode>, Failure> {
     let settings = Settings::load(options)?;
     let mut known = settings.spread_nodes()?;
     known.extend(
         first
-            .filter(|(place, _)| known.iter().all(|(other, _)| other != place))
+            .filter(|node| known.iter().all(|(other, _)| other != &node.place))
             .cloned(),
     );
-    known.retain(|(place, _)| *place != Place::Embedded && settings.grant(place).is_none());
+    known.retain(|node| node.place != Place::Embedded && settings.grant(&node.place).is_none());
     let mut usable = super::retry::rank(
         &start_agent(runtime, options)?,
-        first.map(|(place, _)| place),
+        first.map(|node| &node.place),
         &known,
     );
     if !usable.is_empty() {
-        usable.push((Place::Embedded, "embedded".to_owned()));
+        usable.push(NamedNode::embedded());
     }
     Ok(usable)
 }

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
 use afield_link::devices::{Device, DeviceRequest, Inventory, Occupancy, Vendor};
+use afield_linux::Timer;
 use afield_proto::client;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
 use serde_json::json;
@@ -18,7 +19,12 @@ use crate::failure::Failure;
 /// Timeouts of the two attempts to find a node with the requested devices. The second attempt is made if no
 /// node has offered the devices, or if a node that has not yet replied may have a better GPU. A reply can be
 /// slow because the first ssh login copies afield to the node.
-const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
+const FIRST_ASK_TIME: Timer = Timer::new(
+    "device-queries",
+    Duration::from_secs(3),
+    Duration::from_millis(500),
+);
+const SECOND_ASK_TIME: Duration = Duration::from_secs(30);
 
 /// The machine for a job that needs devices.
 pub struct Assignment {
@@ -36,7 +42,7 @@ pub fn place(command: &[OsString], priority: Option<i32>, options: &Options) -> 
     if settings.is_choice() {
         // Like a default node, this one is only the first candidate.
         let mut saved = nodes::any_places(&mut settings)?;
-        saved.sort_by_key(|(place, _)| matches!(place, Place::Shell(_)));
+        saved.sort_by_key(|node| matches!(node.place, Place::Shell(_)));
         choice = Some(saved.clone());
         (settings.on.value, settings.on.source) = (saved.swap_remove(0).1, Source::Default);
     }
@@ -46,7 +52,7 @@ pub fn place(command: &[OsString], priority: Option<i32>, options: &Options) -> 
         target => (target, settings.on.value.clone()),
     };
     // Asking a node that a launch command provides would allocate it.
-    let is_provided = |(place, _): &(Place, String)| matches!(place, Place::Shell(_));
+    let is_provided = |node: &NamedNode| matches!(node.place, Place::Shell(_));
     let mut candidates = target.clone().places(&name);
     if candidates.iter().any(is_provided) {
         // The launcher does the queueing. A session for our queue's queries would hold the job's allocation.
@@ -85,7 +91,7 @@ pub fn choose(
     command: &[OsString],
     priority: Option<i32>,
     settings: &Settings,
-    nodes: &[(Place, String)],
+    nodes: &[NamedNode],
     request: DeviceRequest,
 ) -> Result<Assignment, Failure> {
     let mut candidates = suitable(&settings.runtime(), nodes, &request)?;
@@ -113,15 +119,15 @@ pub fn choose(
 /// use. Fails if no node can.
 fn suitable(
     runtime: &RuntimeDir,
-    nodes: &[(Place, String)],
+    nodes: &[NamedNode],
     request: &DeviceRequest,
-) -> Result<Vec<(Place, String)>, Failure> {
+) -> Result<Vec<NamedNode>, Failure> {
     let mut reasons = Vec::new();
-    for time_max in ASK_TIMES {
+    for time_max in [FIRST_ASK_TIME.get(), SECOND_ASK_TIME] {
         let began = Instant::now();
         let states = client::nodes(runtime, nodes.to_vec(), time_max)?;
         // The agent replies before the deadline unless a node is pending.
-        let may_improve = time_max == ASK_TIMES[0] && began.elapsed() >= time_max;
+        let may_improve = time_max < SECOND_ASK_TIME && began.elapsed() >= time_max;
         let mut offers = Vec::new();
         reasons.clear();
         for (node, state) in nodes.iter().zip(states) {
@@ -144,7 +150,7 @@ fn suitable(
             });
             match offer {
                 Ok(rank) => offers.push((rank, node.clone())),
-                Err(why) => reasons.push((node.1.clone(), why)),
+                Err(why) => reasons.push((node.name.clone(), why)),
             }
         }
         offers.sort_by_key(|(rank, _)| *rank);

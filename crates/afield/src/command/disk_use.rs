@@ -36,7 +36,7 @@ pub fn show(names: &[String], is_json: bool, options: &Options) -> Result<u8, Fa
         code = code.max(node_list::for_each(name, |name| {
             for node in nodes::places(&mut Settings::load(options)?, &[name.to_owned()])? {
                 let stored = node_cache::ask(&settings.runtime(), &node, StorageRequest::Measure, options)?;
-                report(Some(&node.1), on_node(&node.1, &stored))?;
+                report(Some(&node.name), on_node(&node.name, &stored))?;
             }
             Ok(())
         })?);

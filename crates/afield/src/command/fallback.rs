@@ -42,7 +42,7 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
 
     let (mut launched, others): (Vec<_>, Vec<_>) = nodes
         .into_iter()
-        .partition(|(place, _)| matches!(place, Place::Shell(_)));
+        .partition(|node| matches!(node.place, Place::Shell(_)));
     let mut states = preflight::ask(&runtime, others, Need::Optional, options)?;
     if states.iter().any(|(_, state)| obstacle(state).is_none()) {
         return Ok(());

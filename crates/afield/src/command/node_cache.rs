@@ -18,7 +18,7 @@ use afield_link::control::CacheUsage;
 use afield_link::resources::{StorageRequest, Stored};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::client;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
 use serde::{Deserialize, Serialize};
@@ -29,18 +29,16 @@ use super::{apparmor, doctor, node_list, node_storage, node_volumes, nodes, outp
 use crate::config::{Options, Settings};
 use crate::failure::{Failure, error_text};
 
-type Node = (Place, String);
-
 /// Returns the cache usage of a connected node, or prints why it is unknown.
-pub fn usage(runtime: &RuntimeDir, node: &Node) -> Option<CacheUsage> {
-    let failed = |error: &_| afield_proto::print_notice(format!("cache of node {}: {error}", node.1));
+pub fn usage(runtime: &RuntimeDir, node: &NamedNode) -> Option<CacheUsage> {
+    let failed = |error: &_| afield_proto::print_notice(format!("cache of node {}: {error}", node.name));
     let usage = client::cache(runtime, node).inspect_err(failed).ok()?;
 
-    let wanted = limits_of(node.0.options()).unwrap_or_default().cache_bytes;
+    let wanted = limits_of(node.place.options()).unwrap_or_default().cache_bytes;
     if wanted.is_some_and(|wanted| wanted > usage.bytes_max) {
         afield_proto::print_notice(format!(
             "node {} caches only {}: raise `contents.bytes_max` in its own configuration",
-            node.1,
+            node.name,
             bytes(usage.bytes_max)
         ));
     }
@@ -56,10 +54,10 @@ pub fn clear(name: &str, options: &Options) -> Result<(), Failure> {
         .try_for_each(|node| clear_one(&settings, node, options))
 }
 
-fn clear_one(settings: &Settings, node: &Node, options: &Options) -> Result<(), Failure> {
+fn clear_one(settings: &Settings, node: &NamedNode, options: &Options) -> Result<(), Failure> {
     let freed = ask(&settings.runtime(), node, StorageRequest::Clear, options)?;
     // A lent node may have the copies in its sessions' memory.
-    if matches!(node.0, Place::Tcp { .. }) {
+    if matches!(node.place, Place::Tcp { .. }) {
         node_list::disconnect(settings, std::slice::from_ref(node))?;
     }
 
@@ -70,14 +68,14 @@ fn clear_one(settings: &Settings, node: &Node, options: &Options) -> Result<(), 
     output(&format!(
         "cleared {} from the cache of node {}{copies}\n",
         bytes(freed.cache),
-        node.1
+        node.name
     ))
 }
 
 /// Connects to a node, and measures or clears what it stores for this home.
 pub fn ask(
     runtime: &RuntimeDir,
-    node: &Node,
+    node: &NamedNode,
     request: StorageRequest,
     options: &Options,
 ) -> Result<Stored, Failure> {
@@ -85,7 +83,7 @@ pub fn ask(
         StorageRequest::Measure => "measure the storage",
         StorageRequest::Clear => "clear the cache",
     };
-    let failed = |why: String| Failure::internal(format!("cannot {action} of node {}: {why}", node.1));
+    let failed = |why: String| Failure::internal(format!("cannot {action} of node {}: {why}", node.name));
 
     preflight::log_in(runtime, std::slice::from_ref(node), Need::Required, options)?;
     for (_, state) in preflight::ask(runtime, vec![node.clone()], Need::Required, options)? {
@@ -134,7 +132,7 @@ impl Reason {
 }
 
 /// Removes what this home has stored on `nodes`.
-pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(), Failure> {
+pub fn purge(settings: &Settings, nodes: &[NamedNode], options: &Options) -> Result<(), Failure> {
     let runtime = settings.runtime();
     for node @ (_, name) in nodes {
         if node_list::disconnect(settings, std::slice::from_ref(node))? {

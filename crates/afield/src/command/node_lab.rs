@@ -85,7 +85,10 @@ pub fn add(choices: &[NodeAdd], options: &Options) -> Result<u8, Failure> {
     let logins = choices.iter().filter_map(|choice| {
         let url = choice.address.clone().filter(|url| url.starts_with("ssh://"))?;
         let place = Place::Ssh(url, choice.options.clone().unwrap_or_default());
-        (!settings.nodes.contains_key(&choice.name)).then(|| (place, choice.name.clone()))
+        (!settings.nodes.contains_key(&choice.name)).then(|| NamedNode {
+            place,
+            name: choice.name.clone(),
+        })
     });
     preflight::log_in(
         &settings.runtime(),

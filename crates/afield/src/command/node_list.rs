@@ -10,7 +10,7 @@ use afield_link::invitation::{self, Invitation};
 use afield_link::secure::Identity;
 use afield_proto::agents::{self, Management};
 use afield_proto::client;
-use afield_proto::place::{Place, is_address, is_ssh};
+use afield_proto::place::{NamedNode, Place, is_address, is_ssh};
 use afield_proto::text::strip_os_error_codes;
 use afield_view::Access;
 
@@ -332,7 +332,7 @@ pub fn unknown(name: &str) -> Failure {
 }
 
 /// Closes the idle sessions with `nodes`, and returns whether jobs are using any of them.
-pub fn disconnect(settings: &Settings, nodes: &[(Place, String)]) -> Result<bool, Failure> {
+pub fn disconnect(settings: &Settings, nodes: &[NamedNode]) -> Result<bool, Failure> {
     let in_use = agents::collect(&settings.runtime(), |agent| {
         client::manage(agent, Management::Disconnect(nodes.to_vec()))
     })?;

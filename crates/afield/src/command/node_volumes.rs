@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::client;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
 use afield_view::volumes::{is_orphaned, project_of};
@@ -22,27 +22,27 @@ use crate::failure::{Failure, error_text};
 /// A connected node.
 struct Node<'a> {
     runtime: &'a RuntimeDir,
-    node: &'a (Place, String),
+    node: &'a NamedNode,
 }
 
 impl<'a> Node<'a> {
-    fn connect(
-        runtime: &'a RuntimeDir,
-        node: &'a (Place, String),
-        options: &Options,
-    ) -> Result<Self, Failure> {
+    fn connect(runtime: &'a RuntimeDir, node: &'a NamedNode, options: &Options) -> Result<Self, Failure> {
         preflight::log_in(runtime, std::slice::from_ref(node), Need::Required, options)?;
         for (_, state) in preflight::ask(runtime, vec![node.clone()], Need::Required, options)? {
             state.load.map_err(|why| {
-                Failure::internal(format!("cannot reach the volumes of node {}: {why}", node.1))
+                Failure::internal(format!("cannot reach the volumes of node {}: {why}", node.name))
             })?;
         }
         Ok(Self { runtime, node })
     }
 
     fn list(&self) -> Result<Vec<Volume>, Failure> {
-        let failed =
-            |why| Failure::internal(format!("cannot list the volumes of node {}: {why}", self.node.1));
+        let failed = |why| {
+            Failure::internal(format!(
+                "cannot list the volumes of node {}: {why}",
+                self.node.name
+            ))
+        };
         let mut volumes = client::volumes(self.runtime, self.node, VolumeRequest::List).map_err(failed)?;
         volumes.sort();
         Ok(volumes)
@@ -56,7 +56,7 @@ impl<'a> Node<'a> {
     }
 
     fn adopt(&self, target: &Path, former: Option<&Path>) -> Result<(), Failure> {
-        let what = format!("volume {} on node {}", shown(target.as_ref()), self.node.1);
+        let what = format!("volume {} on node {}", shown(target.as_ref()), self.node.name);
         let failed = |why: String| Failure::internal(format!("cannot adopt {what}: {why}"));
         let request = VolumeRequest::Adopt {
             target: target.into(),
@@ -69,7 +69,7 @@ impl<'a> Node<'a> {
     }
 
     fn remove(&self, target: &OsStr) -> Result<(), Failure> {
-        let what = format!("volume {} from node {}", shown(target), self.node.1);
+        let what = format!("volume {} from node {}", shown(target), self.node.name);
         let removed = client::volumes(self.runtime, self.node, VolumeRequest::Remove(target.into()))
             .map_err(|why| Failure::internal(format!("cannot remove {what}: {why}")))?;
         output(&format!(
@@ -114,8 +114,11 @@ fn of_node(
 ) -> Result<(), Failure> {
     let settings = Settings::load(options)?;
     let node = match settings.target_among(name, &mut None)? {
-        Target::Node(place) => (place, name.to_owned()),
-        Target::Home => (Place::Embedded, "embedded".to_owned()),
+        Target::Node(place) => NamedNode {
+            place,
+            name: name.to_owned(),
+        },
+        Target::Home => NamedNode::embedded(),
         Target::Any(..) => {
             return Err(Failure::internal(format!(
                 "`{name}` is several nodes: name one, such as {name}.1"
@@ -137,14 +140,14 @@ fn of_node(
 
     let volumes = node.list()?;
     if !choice.copy.is_empty() {
-        return volume_copy::copy(choice, &volumes, &node.node.0, &settings, options);
+        return volume_copy::copy(choice, &volumes, &node.node.place, &settings, options);
     }
     list(&volumes)
 }
 
 /// Removes all of this home's volumes from a node if the user agrees, and otherwise fails.
-pub fn purge(runtime: &RuntimeDir, node: &(Place, String), options: &Options) -> Result<(), Failure> {
-    let (name, node) = (&node.1, Node::connect(runtime, node, options)?);
+pub fn purge(runtime: &RuntimeDir, node: &NamedNode, options: &Options) -> Result<(), Failure> {
+    let (name, node) = (&node.name, Node::connect(runtime, node, options)?);
     let volumes = node.list()?;
     if volumes.is_empty() {
         return Ok(());

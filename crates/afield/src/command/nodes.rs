@@ -10,7 +10,7 @@ use afield_link::outage::format_duration;
 use afield_linux::machine;
 use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Purpose};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::runtime::RuntimeDir;
 use afield_sync::mpsc;
@@ -56,7 +56,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
         .saturating_sub(began.elapsed())
         .max(agents::LATE_QUERY_TIME);
     let ask_more = || caches_and_devices(&runtime, &places, &states, time_left);
-    let declared = |((place, _), state): (&(Place, String), &NodeState)| match place {
+    let declared = |((place, _), state): (&NamedNode, &NodeState)| match place {
         Place::Shell(shell) if state.is_on_demand => shell.declared_cpus().unwrap_or(1),
         _ => 0,
     };
@@ -94,7 +94,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
 /// Asks the reachable nodes in parallel, and does without the answers that take longer than `time_max`.
 fn caches_and_devices(
     runtime: &RuntimeDir,
-    places: &[(Place, String)],
+    places: &[NamedNode],
     states: &[NodeState],
     time_max: Duration,
 ) -> (Vec<Option<CacheUsage>>, Vec<Inventory>) {
@@ -105,7 +105,7 @@ fn caches_and_devices(
     let place_of = |state: &NodeState| {
         places
             .iter()
-            .find(|(_, name)| *name == state.node && state.load.is_ok())
+            .find(|node| node.name == state.node && state.load.is_ok())
             .cloned()
     };
     let nodes: Vec<_> = states
@@ -121,7 +121,7 @@ fn caches_and_devices(
             send_cache.clone(),
             send_devices.clone(),
         );
-        let ask = move |(index, node): (usize, (Place, String))| {
+        let ask = move |(index, node): (usize, NamedNode)| {
             send_devices
                 .send((index, client::devices(&runtime, &node, &[]).unwrap_or_default()))
                 .is_ok()
@@ -156,7 +156,7 @@ fn caches_and_devices(
 }
 
 /// Resolves `names` to node locations. If `names` is empty, returns all configured and trusted nodes.
-pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, String)>, Failure> {
+pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<NamedNode>, Failure> {
     let mut wanted = names.to_vec();
     if names.is_empty() {
         let trusted = TrustedNodes::load(&settings.trusted_nodes()).map_err(ConfigError::from)?;
@@ -167,7 +167,7 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
             wanted.extend(settings.named_nodes()?);
         }
     }
-    let mut places: Vec<(Place, String)> = Vec::new();
+    let mut places: Vec<NamedNode> = Vec::new();
     let mut loaded = None;
     for name in wanted {
         settings.on.value.clone_from(&name);
@@ -210,7 +210,7 @@ pub fn resolve_any(options: &mut Options) -> Result<(), Failure> {
     // Asking a node that a command provides would allocate it, so it is the last resort.
     let (provided, saved): (Vec<_>, Vec<_>) = any_places(&mut settings)?
         .into_iter()
-        .partition(|(place, _)| matches!(place, Place::Shell(_)));
+        .partition(|node| matches!(node.place, Place::Shell(_)));
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
     let states = client::nodes(&runtime, saved.clone(), TIME_MAX)?;
@@ -244,7 +244,7 @@ pub fn resolve_any(options: &mut Options) -> Result<(), Failure> {
 }
 
 /// Returns the nodes that `any` or a range stands for.
-pub fn candidates(settings: &mut Settings) -> Result<Vec<(Place, String)>, Failure> {
+pub fn candidates(settings: &mut Settings) -> Result<Vec<NamedNode>, Failure> {
     if settings.is_any() {
         return places(settings, &[]);
     }
@@ -255,7 +255,7 @@ pub fn candidates(settings: &mut Settings) -> Result<Vec<(Place, String)>, Failu
 }
 
 /// Returns the [`candidates`], at least one.
-pub fn any_places(settings: &mut Settings) -> Result<Vec<(Place, String)>, Failure> {
+pub fn any_places(settings: &mut Settings) -> Result<Vec<NamedNode>, Failure> {
     let name = printable(&settings.on.value);
     let saved = Some(candidates(settings)?).filter(|saved| !saved.is_empty());
     saved.ok_or_else(|| {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use afield_linux::arch::portable;
 use afield_proto::client;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::NodeState;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::ssh::connect_on_terminal;
@@ -26,8 +26,6 @@ const OPTIONAL_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long later commands skip an optional node that was slow to fail, as one that is switched off is.
 const SKIP_TIME: Duration = Duration::from_secs(300);
-
-type Node = (Place, String);
 
 /// How much a command depends on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,9 +78,14 @@ pub fn before_job(is_queued: bool, options: &Options) -> Result<(), Failure> {
 }
 
 /// Lets ssh prompt for those `nodes` that need it, if this process is in the foreground of a terminal.
-pub fn log_in(runtime: &RuntimeDir, nodes: &[Node], need: Need, options: &Options) -> Result<(), Failure> {
+pub fn log_in(
+    runtime: &RuntimeDir,
+    nodes: &[NamedNode],
+    need: Need,
+    options: &Options,
+) -> Result<(), Failure> {
     let mut nodes = nodes.to_vec();
-    nodes.retain(|(place, _)| matches!(place, Place::Ssh(..)));
+    nodes.retain(|node| matches!(node.place, Place::Ssh(..)));
     let is_foreground = |terminal| rustix::termios::tcgetpgrp(terminal) == Ok(rustix::process::getpgrp());
     if nodes.is_empty() || !File::open("/dev/tty").is_ok_and(is_foreground) {
         return Ok(());
@@ -106,13 +109,13 @@ pub fn log_in(runtime: &RuntimeDir, nodes: &[Node], need: Need, options: &Option
 /// Hides from the job every CPU feature that home or one of `nodes` lacks.
 fn hide_uncommon_features(
     runtime: &RuntimeDir,
-    mut nodes: Vec<Node>,
+    mut nodes: Vec<NamedNode>,
     options: &Options,
 ) -> Result<(), Failure> {
-    nodes.retain(|(place, _)| *place != Place::Embedded);
+    nodes.retain(|node| node.place != Place::Embedded);
     let count = nodes.len();
     // Asking a node that a command provides would allocate it.
-    nodes.retain(|(place, _)| !matches!(place, Place::Shell(_)));
+    nodes.retain(|node| !matches!(node.place, Place::Shell(_)));
 
     let home = afield_agent::local_cpu().features;
     let mut features: Vec<_> = ask(runtime, nodes, Need::Optional, options)?
@@ -133,7 +136,7 @@ fn hide_uncommon_features(
 /// Makes the agent connect to `nodes`. The result omits the nodes that were skipped.
 pub fn ask(
     runtime: &RuntimeDir,
-    mut nodes: Vec<Node>,
+    mut nodes: Vec<NamedNode>,
     need: Need,
     options: &Options,
 ) -> Result<Vec<(Place, NodeState)>, Failure> {
@@ -148,7 +151,7 @@ pub fn ask(
         let failed_at = stamp(place).metadata().and_then(|file| file.modified());
         failed_at.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < SKIP_TIME))
     };
-    nodes.retain(|(place, _)| need == Need::Required || !is_skipped(place));
+    nodes.retain(|node| need == Need::Required || !is_skipped(&node.place));
     if nodes.is_empty() {
         return Ok(Vec::new());
     }
@@ -172,5 +175,5 @@ pub fn ask(
             afield_proto::print_notice(format!("{}: {}", stamp(place).display(), error_text(&error)));
         }
     }
-    Ok(nodes.into_iter().map(|(place, _)| place).zip(states).collect())
+    Ok(nodes.into_iter().map(|node| node.place).zip(states).collect())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use afield_link::devices::DeviceRequest;
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_proto::{agents, client};
 use afield_text::counted;
@@ -100,7 +100,7 @@ pub fn await_turn(
             _ => match nodes::places(&mut settings, &[])? {
                 places if places.is_empty() => {
                     run::refuse_home(&settings)?;
-                    (vec![(Place::Embedded, "embedded".to_owned())], false)
+                    (vec![NamedNode::embedded()], false)
                 }
                 places => (places, computes_at_home),
             },
@@ -133,7 +133,7 @@ pub fn wait(
     command: &[OsString],
     priority: i32,
     settings: &Settings,
-    places: Vec<(Place, String)>,
+    places: Vec<NamedNode>,
     home_helps: bool,
     devices: DeviceRequest,
 ) -> Result<Turn, Failure> {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use afield_link::undelivered::Leftovers;
 use afield_linux::Pid;
 use afield_proto::messages::Recovery;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::{Process, State};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, print_notice};
@@ -122,7 +122,7 @@ fn contact(choice: &Recover, settings: &mut Settings, options: &Options) -> Resu
                     "job {} ({}) still runs on node {} without its home",
                     job.pid,
                     printable(&job.command),
-                    node.1
+                    node.name
                 ));
             }
         }
@@ -132,11 +132,11 @@ fn contact(choice: &Recover, settings: &mut Settings, options: &Options) -> Resu
 
 fn ask(
     runtime: &RuntimeDir,
-    node: &(Place, String),
+    node: &NamedNode,
     request: Recovery,
     options: &Options,
 ) -> Result<Leftovers, Failure> {
-    let failed = |why: String| Failure::internal(format!("node {}: {why}", node.1));
+    let failed = |why: String| Failure::internal(format!("node {}: {why}", node.name));
     preflight::log_in(runtime, std::slice::from_ref(node), Need::Required, options)?;
     for (_, state) in preflight::ask(runtime, vec![node.clone()], Need::Required, options)? {
         state.load.map_err(failed)?;
@@ -145,7 +145,7 @@ fn ask(
 }
 
 /// Contacts a node, which ends the idle sessions of this machine's earlier agents. A node that cannot run jobs has none.
-pub fn end_idle_sessions(settings: &Settings, node: &(Place, String), options: &Options) {
+pub fn end_idle_sessions(settings: &Settings, node: &NamedNode, options: &Options) {
     if let Err(failure) = ask(&settings.runtime(), node, Recovery::FetchOwn, options) {
         tracing::debug!("{failure}");
     }
@@ -153,8 +153,8 @@ pub fn end_idle_sessions(settings: &Settings, node: &(Place, String), options: &
 }
 
 /// Moves a node's undelivered writes here before it is purged. Asks about those of other machines.
-pub fn purge(settings: &Settings, node: &(Place, String), options: &Options) -> Result<(), Failure> {
-    let (runtime, name) = (settings.runtime(), &node.1);
+pub fn purge(settings: &Settings, node: &NamedNode, options: &Options) -> Result<(), Failure> {
+    let (runtime, name) = (settings.runtime(), &node.name);
     let mut left = ask(&runtime, node, Recovery::FetchOwn, options)?;
 
     if !left.files.is_empty() && io::stdin().is_terminal() && io::stderr().is_terminal() {

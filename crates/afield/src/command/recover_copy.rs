@@ -40,7 +40,7 @@ fn grants(saved: &Saved, folder: &Path, settings: &Settings) -> io::Result<Optio
     let current = places
         .iter()
         .flatten()
-        .find_map(|(place, _)| settings.grant(place));
+        .find_map(|node| settings.grant(&node.place));
     if current.is_none() && !saved.is_restricted {
         return Ok(None);
     }

@@ -8,7 +8,7 @@ use afield_deputy::rerun;
 use afield_deputy::run::{self, Job, Stopped};
 use afield_link::control::Availability;
 use afield_link::devices::DeviceRequest;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, start};
 
@@ -34,7 +34,7 @@ pub const NO_NODE: &str = "no node is usable, and `scheduling.compute_at_home` i
 ///
 /// Call before the job starts, since a sandboxed deputy can neither read the configuration nor execute
 /// programs.
-pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Failure> {
+pub fn prepare(job: &Job, options: &Options) -> Result<Vec<NamedNode>, Failure> {
     if job.rerun.is_none() {
         return Ok(Vec::new());
     }
@@ -44,13 +44,13 @@ pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Fai
     }
     let mut nodes = super::nodes::places(&mut settings, &[])?;
     // The job might fail for lack of rights on a restricted node that the user has not chosen.
-    nodes.retain(|(place, _)| *place == job.place || settings.grant(place).is_none());
+    nodes.retain(|node| node.place == job.place || settings.grant(&node.place).is_none());
     Ok(nodes)
 }
 
 /// Restarts a job after the failure described by `why`, on the node with the most free CPUs or else at home.
 /// Returns only if the caller should execute the job's command directly at home.
-pub fn run_again(lost: &Job, candidates: &[(Place, String)], settings: &Settings, mut why: String) {
+pub fn run_again(lost: &Job, candidates: &[NamedNode], settings: &Settings, mut why: String) {
     let mut job = Job {
         instances: 1,
         ..lost.clone()
@@ -61,9 +61,9 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], settings: &Settings
         // An agent that this process started would inherit its confinement.
         job.agent_arguments.take_if(|_| afield_deputy::is_confined());
         let may_use_home = settings.scheduling.compute_at_home.value || lost.place == Place::Embedded;
-        let home = may_use_home.then(|| (Place::Embedded, "embedded".to_owned()));
+        let home = may_use_home.then(NamedNode::embedded);
         for node in usable(&job, candidates).into_iter().chain(home) {
-            (job.place, job.place_name) = node;
+            (job.place, job.place_name) = (node.place, node.name);
             announce(&job, &why);
             if job.place == Place::Embedded && rerun::may_run_natively() && !job.stay && job.view.is_plain() {
                 return;
@@ -91,7 +91,7 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], settings: &Settings
 /// The job keeps its node if that node runs on the home machine or is launched by a command such as `srun`.
 pub fn run_again_with_devices(
     mut job: Job,
-    candidates: &[(Place, String)],
+    candidates: &[NamedNode],
     request: &DeviceRequest,
     priority: Option<i32>,
     settings: &Settings,
@@ -99,10 +99,13 @@ pub fn run_again_with_devices(
 ) -> ! {
     let is_provided = |place: &Place| matches!(place, Place::Shell(_));
     let candidates: Vec<_> = match job.place {
-        Place::Embedded | Place::Shell(_) => vec![(job.place.clone(), job.place_name.clone())],
+        Place::Embedded | Place::Shell(_) => vec![NamedNode {
+            place: job.place.clone(),
+            name: job.place_name.clone(),
+        }],
         _ => candidates
             .iter()
-            .filter(|(place, _)| !is_provided(place))
+            .filter(|node| !is_provided(&node.place))
             .cloned()
             .collect(),
     };
@@ -134,7 +137,7 @@ pub fn run_again_with_devices(
                 Stopped::DeviceBusy(_) if job.view.devices.is_exclusive => {}
                 Stopped::NotStarted(error) | Stopped::DeviceBusy(error) => {
                     why = error;
-                    nodes.retain(|(place, _)| *place != job.place);
+                    nodes.retain(|node| node.place != job.place);
                 }
                 Stopped::Lost(again) => {
                     why = again.why;
@@ -166,7 +169,7 @@ fn announce(job: &Job, why: &str) {
 
 /// Returns the nodes on which `job` can be restarted, most free CPUs first. The node that failed is included
 /// if it is up again, or if a command such as `srun` can launch it again.
-fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
+fn usable(job: &Job, candidates: &[NamedNode]) -> Vec<NamedNode> {
     await_agent(job);
     rank(&job.runtime, Some(&job.place), candidates)
 }
@@ -188,16 +191,12 @@ fn await_agent(job: &Job) {
 ///
 /// Nodes launched by a command such as `srun` are omitted, since querying their load would launch them.
 /// However, if the job's previous node `last` is such a node, it is appended without a query.
-pub fn rank(
-    runtime: &RuntimeDir,
-    last: Option<&Place>,
-    candidates: &[(Place, String)],
-) -> Vec<(Place, String)> {
+pub fn rank(runtime: &RuntimeDir, last: Option<&Place>, candidates: &[NamedNode]) -> Vec<NamedNode> {
     // Asking a node that a command provides would allocate it.
     let (provided, nodes): (Vec<_>, Vec<_>) = candidates
         .iter()
         .cloned()
-        .partition(|(place, _)| matches!(place, Place::Shell(_)));
+        .partition(|node| matches!(node.place, Place::Shell(_)));
     let states = client::nodes(runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
     let mut ranked: Vec<_> = std::iter::zip(nodes, states)
         .filter_map(|(node, state)| {
@@ -209,6 +208,6 @@ pub fn rank(
         })
         .collect();
     ranked.sort_by(|(one, _), (other, _)| other.total_cmp(one));
-    let again = provided.into_iter().filter(|(place, _)| Some(place) == last);
+    let again = provided.into_iter().filter(|node| Some(&node.place) == last);
     ranked.into_iter().map(|(_, node)| node).chain(again).collect()
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
 use afield_proto::messages::{Holdings, Remedies};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_supervisor::{Jobs, Reporting, Spread, SpreadError};
 
 use super::devices::Assignment;
@@ -138,7 +138,10 @@ pub fn run(
     }
 
     // The job's first process may come home, so only a parent sees its end.
-    let nodes = vec![(job.place.clone(), job.place_name.clone())];
+    let nodes = vec![NamedNode {
+        place: job.place.clone(),
+        name: job.place_name.clone(),
+    }];
     let supervised = Spread {
         reporting,
         verbose: false,
@@ -270,12 +273,9 @@ fn spread(
         retries: options.retry,
         ..supervised(settings.spread_nodes()?, settings, options)
     };
-    view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
+    view::share_temporary(settings, supervised.nodes.iter().map(|node| &node.place))?;
     supervised.jail = view::jail(settings, &supervised.nodes, command)?;
-    let adds_cpus = supervised
-        .nodes
-        .iter()
-        .any(|(place, _)| *place != Place::Embedded);
+    let adds_cpus = supervised.nodes.iter().any(|node| node.place != Place::Embedded);
     if !adds_cpus && settings.on.source == Source::Default {
         refuse_home(settings)?;
     }
@@ -332,7 +332,7 @@ fn python_module(settings: &Settings) -> Option<PathBuf> {
 
 /// Returns the settings for a job's supervisor process. Whenever the job executes a program, the supervisor
 /// decides whether the program runs at home or on one of `nodes`.
-fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Options) -> Spread {
+fn supervised(nodes: Vec<NamedNode>, settings: &Settings, options: &Options) -> Spread {
     Spread {
         nodes,
         avoids_home: false,

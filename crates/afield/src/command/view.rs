@@ -10,7 +10,7 @@ use afield_confine::jail::Jail;
 use afield_confine::paths::{protection, resolve, visibility};
 use afield_link::secure::Identity;
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_view::{Access, PrivateTmp, View};
 
 use super::storage;
@@ -165,14 +165,10 @@ pub fn share_temporary<'a>(
 ///
 /// A node with restricted access can still change files that these processes execute. Without the sandbox,
 /// the node could use that to escape its restrictions.
-pub fn jail(
-    settings: &Settings,
-    nodes: &[(Place, String)],
-    command: &[OsString],
-) -> Result<Option<Jail>, Failure> {
+pub fn jail(settings: &Settings, nodes: &[NamedNode], command: &[OsString]) -> Result<Option<Jail>, Failure> {
     let grants: Vec<_> = nodes
         .iter()
-        .filter_map(|(place, _)| settings.grant(place))
+        .filter_map(|node| settings.grant(&node.place))
         .collect();
     if grants.is_empty() {
         return Ok(None);

@@ -25,7 +25,7 @@ use afield_dial::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_proto::batch::BatchJob;
-use afield_proto::place::{Place, is_address, is_ssh};
+use afield_proto::place::{NamedNode, Place, is_address, is_ssh};
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::Pins;
 use thiserror::Error;
@@ -280,7 +280,7 @@ pub enum Target {
 impl Target {
     /// Lists the nodes that this target stands for, with their names. A single node is called `name`; the
     /// nodes of a pool are called `name.1`, `name.2` and so on. The list is empty if the target is home.
-    pub fn places(self, name: &str) -> Vec<(Place, String)> {
+    pub fn places(self, name: &str) -> Vec<NamedNode> {
         match self {
             Self::Home => Vec::new(),
             Self::Node(place) => vec![(place, name.to_owned())],
@@ -595,8 +595,8 @@ impl Settings {
     }
 
     /// Returns the nodes available to a `--spread` job: those named by `--on`, or else all known nodes.
-    pub fn spread_nodes(&self) -> Result<Vec<(Place, String)>, ConfigError> {
-        let mut nodes: Vec<(Place, String)> = Vec::new();
+    pub fn spread_nodes(&self) -> Result<Vec<NamedNode>, ConfigError> {
+        let mut nodes: Vec<NamedNode> = Vec::new();
         let mut loaded = None;
         let mut add = |name: &str, target: Target| {
             for (place, name) in target.places(name) {

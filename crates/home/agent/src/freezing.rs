@@ -9,7 +9,7 @@ use afield_link::control::Load;
 use afield_link::devices::Inventory;
 use afield_linux::Pid;
 use afield_proto::freeze::{Freeze, Frozen};
-use afield_proto::place::Place;
+use afield_proto::place::NamedNode;
 use afield_proto::reports::{Process, State};
 
 use crate::migration::{Migrator, swap};
@@ -56,9 +56,9 @@ pub(crate) fn freeze(
 }
 
 impl Cluster for Migrator {
-    fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>> {
+    fn loads(&self, nodes: &[NamedNode], environment: &[Vec<u8>]) -> Vec<Result<Load, String>> {
         // The queue asks again and again.
-        let check = |(place, name): &(Place, String)| self.connections.rejections.check(place, name);
+        let check = |node: &NamedNode| self.connections.rejections.check(&node.place, &node.name);
         let checks: Vec<_> = nodes.iter().map(check).collect();
         let asked = nodes.iter().zip(&checks).filter(|(_, check)| check.is_ok());
         let asked = asked.map(|(node, _)| node.clone()).collect();
@@ -74,7 +74,7 @@ impl Cluster for Migrator {
         loads.collect()
     }
 
-    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, ClusterError> {
+    fn devices(&self, node: &NamedNode, names: Vec<String>) -> Result<Inventory, ClusterError> {
         Ok(self.connections.inventory(node, names)?)
     }
 

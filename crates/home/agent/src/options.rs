@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use afield_confine::grant::Grant;
 use afield_file_service::files::prefetch::PrefetchBudget;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::memory::{needed_bytes, reserve_bytes};
 
@@ -70,7 +70,7 @@ impl Options {
 
 /// A callback that reads the configuration and returns the address and name of each known node.
 #[derive(Clone)]
-pub struct KnownNodes(pub Arc<dyn Fn() -> Vec<(Place, String)> + Send + Sync>);
+pub struct KnownNodes(pub Arc<dyn Fn() -> Vec<NamedNode> + Send + Sync>);
 
 impl fmt::Debug for KnownNodes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

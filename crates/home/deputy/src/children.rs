@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use afield_home_sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
-use afield_linux::{Pid, pidfd};
+use afield_linux::{Pid, Timer, pidfd};
 use afield_proto::messages::FromDeputy;
 use afield_sync::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -15,7 +15,11 @@ use crate::workers::Worker;
 
 /// Interval at which the agent is asked whether a child's resource usage can still arrive. If the child's deputy was killed,
 /// it arrives once the node has killed the guest.
-const USAGE_QUERY_INTERVAL: Duration = Duration::from_secs(2);
+const USAGE_QUERY_INTERVAL: Timer = Timer::new(
+    "usage-queries",
+    Duration::from_secs(2),
+    Duration::from_millis(100),
+);
 
 /// Maximum time that a deputy waits for its child deputies to exit after their job has failed.
 const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,10 +128,11 @@ impl Children {
         let is_pending = |known: &mut ChildTable| matches!(known.usages.get(&pid), Some(None));
         while self.is_usage_pending(pid) && !channel.is_closed() {
             worker.wait(|_| {
-                drop(
-                    self.changed
-                        .wait_timeout_while(self.table.lock(), USAGE_QUERY_INTERVAL, is_pending),
-                )
+                drop(self.changed.wait_timeout_while(
+                    self.table.lock(),
+                    USAGE_QUERY_INTERVAL.get(),
+                    is_pending,
+                ))
             });
             if self.is_usage_pending(pid) {
                 channel.send_message(0, &FromDeputy::AwaitsUsage(pid));

@@ -13,7 +13,7 @@ mod swap_file;
 use afield_link::control::Load;
 use afield_link::devices::Inventory;
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::NamedNode;
 
 pub use freezer::{FreezeError, Freezer, FrozenJobs, Holder, THAWING_SIGNALS};
 pub use queue::JobQueue;
@@ -38,13 +38,13 @@ pub type ClusterError = Box<dyn std::error::Error + Send + Sync>;
 pub trait Cluster: Send + Sync {
     /// Queries the load of each node, and returns the results in the order of `nodes`. `environment` is
     /// passed to ssh if home must first log in to a node.
-    fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
+    fn loads(&self, nodes: &[NamedNode], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
     /// Lists the devices, such as GPUs, that a node offers to jobs. Also includes each device file whose
     /// absolute path is in `names`.
     ///
     /// Call `loads` just before, so that the node is connected. This method lacks the environment that ssh
     /// may need to log in.
-    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, ClusterError>;
+    fn devices(&self, node: &NamedNode, names: Vec<String>) -> Result<Inventory, ClusterError>;
     /// Lists the guests on all nodes, except those still starting or already exiting.
     fn guests(&self) -> Vec<Guest>;
     /// Pauses guests on the nodes where they run now, until `unpause` is called with this `id`.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::BatchJob;
 use crate::client::{self, ClientError, Purpose};
-use crate::place::Place;
+use crate::place::{NamedNode, Place};
 use crate::reports::{NodeState, Process};
 use crate::runtime::RuntimeDir;
 
@@ -27,16 +27,16 @@ pub enum Management {
     /// Let the agent try again to log in to these nodes, which have rejected it.
     RetryLogin(Vec<Place>),
     /// Close home's connections to these nodes, unless jobs are using them.
-    Disconnect(Vec<(Place, String)>),
+    Disconnect(Vec<NamedNode>),
 }
 
 /// Returns whether a session belongs to one of `nodes`. One from before `afield node set` has only the name in common, and
 /// one that was opened by its URL only the route.
-pub fn is_among(nodes: &[(Place, String)], place: &Place, name: &str) -> bool {
+pub fn is_among(nodes: &[NamedNode], place: &Place, name: &str) -> bool {
     let is_by_url = matches!(place, Place::Ssh(url, _) if url == name);
     nodes
         .iter()
-        .any(|node| node.0 == *place || node.1 == name || is_by_url && node.0.has_route_of(place))
+        .any(|node| node.place == *place || node.name == name || is_by_url && node.place.has_route_of(place))
 }
 
 /// Returns the runtime directory of each of the user's running afield daemons.
@@ -106,7 +106,7 @@ pub fn processes(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
 /// Fails if `known` contains a node but no daemon is running.
 pub fn nodes(
     runtime: &RuntimeDir,
-    mut known: Vec<(Place, String)>,
+    mut known: Vec<NamedNode>,
     time_max: Duration,
     purpose: Purpose,
 ) -> Result<Vec<NodeState>, ClientError> {
@@ -114,14 +114,17 @@ pub fn nodes(
     let (began, mut time_left) = (Instant::now(), time_max);
     for agent in all(runtime) {
         let mut wanted = std::mem::take(&mut known);
-        for (place, name) in client::manage(&agent, Management::List)? {
-            if wanted.iter().all(|(other, _)| *other != place) {
-                wanted.push((place, name));
+        for NamedNode { place, name } in client::manage(&agent, Management::List)? {
+            if wanted
+                .iter()
+                .all(|NamedNode { place: other, .. }| *other != place)
+            {
+                wanted.push(NamedNode { place, name });
             }
         }
         let states = client::query_nodes(&agent, wanted.clone(), time_left, purpose)?;
         time_left = time_max.saturating_sub(began.elapsed()).max(LATE_QUERY_TIME);
-        for ((place, _), state) in wanted.into_iter().zip(states) {
+        for (NamedNode { place, .. }, state) in wanted.into_iter().zip(states) {
             // Running jobs keep their session when a node's limits change.
             let same = found.iter_mut().find(|(other, first)| {
                 *other == place || first.node == state.node && other.has_route_of(&place)

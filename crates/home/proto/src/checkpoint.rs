@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::channel;
 use crate::client::{AgentConnection, ClientError};
 use crate::messages::Request;
-use crate::place::Place;
+use crate::place::NamedNode;
 use crate::reports::Progress;
 use crate::runtime::RuntimeDir;
 
@@ -53,7 +53,7 @@ pub struct RestoreRequest {
     /// file has been replaced, and the restore fails.
     pub taken_us: u64,
     /// The node, and its name as given by the user.
-    pub node: (Place, String),
+    pub node: NamedNode,
     /// The client's environment, passed to ssh.
     pub environment: Vec<Vec<u8>>,
     /// Restore even if the node's CPU lacks features that the programs may use.
@@ -96,7 +96,7 @@ pub struct Schedule {
     pub config: Option<OsString>,
     /// The address and name of the node on which the job was started. They are stored here because the
     /// configuration file may not list that node.
-    pub node: Option<(Place, String)>,
+    pub node: Option<NamedNode>,
 }
 
 impl Schedule {

@@ -18,7 +18,7 @@ use crate::agents::Management;
 use crate::channel::{self, ChannelError, Incoming};
 use crate::freeze::{Freeze, Frozen};
 use crate::messages::{Answer, Greeting, Request};
-use crate::place::Place;
+use crate::place::{NamedNode, Place};
 use crate::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 pub use crate::reports::Measured;
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
@@ -147,7 +147,7 @@ pub fn shortcut_hits(runtime: &RuntimeDir) -> Result<Vec<(String, Vec<u64>)>, Cl
 /// The agent must be running.
 pub fn nodes(
     runtime: &RuntimeDir,
-    nodes: Vec<(Place, String)>,
+    nodes: Vec<NamedNode>,
     time_max: Duration,
 ) -> Result<Vec<NodeState>, ClientError> {
     query_nodes(runtime, nodes, time_max, Purpose::Use)
@@ -166,7 +166,7 @@ pub enum Purpose {
 /// Like [`nodes`], for any purpose.
 pub fn query_nodes(
     runtime: &RuntimeDir,
-    nodes: Vec<(Place, String)>,
+    nodes: Vec<NamedNode>,
     time_max: Duration,
     purpose: Purpose,
 ) -> Result<Vec<NodeState>, ClientError> {
@@ -199,7 +199,7 @@ pub fn query_nodes(
 
 /// Asks the agent to reload its configuration, or to list or close node connections. Returns the address and
 /// name of each node in use. The list is empty if no agent is running.
-pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, String)>, ClientError> {
+pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<NamedNode>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
     };
@@ -213,7 +213,7 @@ pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, S
 /// path is in `names`. Call right after [`nodes`] has connected to the node.
 pub fn devices(
     runtime: &RuntimeDir,
-    node: &(Place, String),
+    node: &NamedNode,
     names: &[String],
 ) -> Result<afield_link::devices::Inventory, String> {
     let conversation = AgentConnection::begin(runtime).map_err(|error| error.to_string())?;
@@ -228,7 +228,7 @@ pub fn devices(
 /// Measures this home's part of a node's cache. Call right after [`nodes`] has connected to the node.
 pub fn cache(
     runtime: &RuntimeDir,
-    node: &(Place, String),
+    node: &NamedNode,
 ) -> Result<afield_link::control::CacheUsage, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
@@ -242,7 +242,7 @@ pub fn cache(
 /// Lists or removes this home's volumes on a node. Call right after [`nodes`] has connected to the node.
 pub fn volumes(
     runtime: &RuntimeDir,
-    node: &(Place, String),
+    node: &NamedNode,
     request: afield_link::resources::VolumeRequest,
 ) -> Result<Vec<afield_link::resources::Volume>, ClientError> {
     let mut conversation = begin_walk(runtime)?;
@@ -255,7 +255,7 @@ pub fn volumes(
 /// Measures or clears what a node stores for this home. Call right after [`nodes`] has connected to the node.
 pub fn storage(
     runtime: &RuntimeDir,
-    node: &(Place, String),
+    node: &NamedNode,
     request: afield_link::resources::StorageRequest,
 ) -> Result<afield_link::resources::Stored, ClientError> {
     let mut conversation = begin_walk(runtime)?;
@@ -282,7 +282,7 @@ fn begin_walk(runtime: &RuntimeDir) -> Result<AgentConnection, ClientError> {
 /// Fetches the writes that a node has kept. Call right after [`nodes`] has connected to the node.
 pub fn recover(
     runtime: &RuntimeDir,
-    node: &(Place, String),
+    node: &NamedNode,
     request: crate::messages::Recovery,
 ) -> Result<afield_link::undelivered::Leftovers, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {

@@ -6,6 +6,22 @@ use std::time::Duration;
 use afield_link::secure::Fingerprint;
 use serde::{Deserialize, Serialize};
 
+/// A node's address, and the name by which the user knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct NamedNode {
+    pub place: Place,
+    pub name: String,
+}
+
+impl NamedNode {
+    pub fn embedded() -> Self {
+        Self {
+            place: Place::Embedded,
+            name: "embedded".to_owned(),
+        }
+    }
+}
+
 /// The address of a node, which tells home how to connect to the node or start it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Place {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use afield_linux::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::place::Place;
+use crate::place::NamedNode;
 
 /// A request to start a job once capacity is available.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct QueueRequest {
     /// The command line, for display.
     pub command: String,
     /// Nodes on which the job may run. If empty, it must run at home.
-    pub nodes: Vec<(Place, String)>,
+    pub nodes: Vec<NamedNode>,
     /// The job may also run at home.
     pub may_run_at_home: bool,
     /// The devices, such as GPUs, that the job needs. A job that requests devices waits for them instead of
@@ -33,13 +33,10 @@ pub enum QueueStatus {
     /// The job is still queued.
     Waits(Position),
     /// The job may start on the given node, or at home if `None`.
-    Begin(Option<(Place, String)>),
+    Begin(Option<NamedNode>),
     /// The job may start on `node`. `devices` names the devices, such as GPUs, that the queue has assigned to
     /// the job.
-    BeginWithDevices {
-        node: (Place, String),
-        devices: Vec<String>,
-    },
+    BeginWithDevices { node: NamedNode, devices: Vec<String> },
     /// The job was removed from the queue.
     Removed,
     /// The job was refused because the queue already holds its maximum of `limit` jobs. `lacks_files` is true

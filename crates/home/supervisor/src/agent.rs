@@ -10,6 +10,7 @@ use afield_linux::Pid;
 use afield_proto::activity::LogEntry;
 use afield_proto::channel::{self, ChannelError, Incoming, Outgoing, Received};
 use afield_proto::messages::{FromSupervisor, Greeting, Request};
+use afield_proto::place::NamedNode;
 use afield_proto::start;
 use serde::de::DeserializeOwned;
 
@@ -76,7 +77,7 @@ impl AgentConnection {
         let (place, place_name) = match node {
             None => (None, "home".to_owned()),
             Some(node) => {
-                let (place, name) = spread.nodes.get(node).ok_or("no such node")?;
+                let NamedNode { place, name } = spread.nodes.get(node).ok_or("no such node")?;
                 (Some(place.clone()), name.clone())
             }
         };

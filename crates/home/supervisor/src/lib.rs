@@ -69,7 +69,7 @@ use afield_linux::Pid;
 use afield_linux::seccomp::{LISTENER_REMEDY, LISTENER_TAKEN};
 use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::client;
-use afield_proto::place::Place;
+use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
 use afield_sched::{Pins, ProgramSummary};
@@ -86,7 +86,7 @@ pub use report::{Reporting, Verbosity};
 #[derive(Debug, Clone)]
 pub struct Spread {
     /// The nodes available to the job, each with its user-visible name.
-    pub nodes: Vec<(Place, String)>,
+    pub nodes: Vec<NamedNode>,
     /// Whether programs that compute wait for a node instead of running at home.
     pub avoids_home: bool,
     /// The sandbox for those of the job's processes that run at home. Required if any of the job's nodes has

@@ -10,7 +10,7 @@ use afield_deputy::run::{self, Job, Stopped};
 use afield_home_sys::process;
 use afield_link::wire;
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ impl Dispatch {
     ///
     /// Only the job's scheduler process may call this function, because the result names the caller as the
     /// scheduler.
-    pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
+    pub(crate) fn new(spread: &Spread, NamedNode { place, name }: &NamedNode, fallback_token: u64) -> Self {
         Self {
             place: place.clone(),
             place_name: name.clone(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use afield_deputy::rerun;
 use afield_deputy::run::{self, Job, Stopped};
 use afield_proto::messages::{LossCause, Lost};
-use afield_proto::place::Place;
+use afield_proto::place::NamedNode;
 
 use crate::order::Dispatch;
 use crate::sys;
@@ -78,7 +78,10 @@ pub(crate) fn run_again(
         );
         let answer = CStr::from_bytes_until_nul(&answer).ok()?.to_bytes();
         let order = Dispatch::decode(answer)?;
-        Some((order.place, order.place_name))
+        Some(NamedNode {
+            place: order.place,
+            name: order.place_name,
+        })
     };
     let (mut failure, mut is_new) = (lost.why.clone(), true);
     'rounds: for _ in 0..ROUNDS_MAX {
@@ -87,10 +90,10 @@ pub(crate) fn run_again(
                 Some(question) => ask(question, &lost, std::mem::take(&mut is_new)),
                 None if avoids_home && is_failure_of_node(lost.cause) => continue,
                 None if rerun::may_run_natively() => return failure,
-                None => Some((Place::Embedded, "embedded".to_owned())),
+                None => Some(NamedNode::embedded()),
             };
             let Some(node) = node else { continue };
-            (job.place, job.place_name) = node;
+            (job.place, job.place_name) = (node.place, node.name);
             match run::attempt(&job) {
                 Stopped::NotStarted(error) | Stopped::DeviceBusy(error) => failure = error,
                 Stopped::Lost(again) => {

@@ -56,7 +56,6 @@ use afield_linux::{Errno, Pid, clone};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, temporary_directory};
-pub use init::network::leads_home;
 pub use relay::Relay;
 
 /// The status of a job that afield itself has ended.

@@ -9,7 +9,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_abi::usage::Usage;
 use afield_context::threads;
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::drain_requests;
@@ -21,7 +20,7 @@ use afield_intercept::members::MemberCalls;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
 use afield_linux::{Errno, Pid};
-use afield_trace::{Order, Tracer};
+use afield_trace::{JobEnd, Order, Tracer};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::debug;
 
@@ -216,7 +215,7 @@ impl Monitor {
             FromInit::Stopped { signal, is_relayed } => in_tracer(&self.supervisor, move |tracer| {
                 tracer.stop_guest(relay, signal, is_relayed)
             }),
-            FromInit::Finished { status, usage, heir } => self.finish((status, usage), heir),
+            FromInit::Finished { status, usage, heir } => self.finish(JobEnd { status, usage }, heir),
             FromInit::Answered { id, result } => self
                 .listener
                 .answer(id, result.map_or(Answer::Continue, Answer::Result))
@@ -233,7 +232,7 @@ impl Monitor {
         }
     }
 
-    fn finish(&mut self, outcome: (i32, Usage), heir: Option<Pid>) -> io::Result<()> {
+    fn finish(&mut self, outcome: JobEnd, heir: Option<Pid>) -> io::Result<()> {
         let relay = self.relay;
         let proxies = &self.supervisor.proxies;
         if let Some(heir) = heir {

@@ -8,6 +8,7 @@ use afield_abi::mapped_files::Use;
 use afield_context::Context;
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::{drain_requests, mapped};
+use afield_guests::GuestThread;
 use afield_image::MappedLocks;
 use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
@@ -42,7 +43,7 @@ impl Thaws {
 
 /// Lists the node's processes, each after the guest for which it acts.
 fn processes(context: &Context) -> Vec<(Pid, Pid)> {
-    let of_guest = |(pid, _)| {
+    let of_guest = |GuestThread { pid, .. }| {
         context
             .guests
             .processes_of(pid)

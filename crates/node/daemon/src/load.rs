@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use afield_context::Context;
-use afield_guests::Guests;
 use afield_guests::sys::process;
+use afield_guests::{GuestThread, Guests};
 use afield_link::control::{Availability, GuestUsage, Load};
 use afield_link::sharing::ReadMapping;
 use afield_linux::Pid;
@@ -129,7 +129,7 @@ fn uses(guests: &Guests) -> Vec<GuestUsage> {
     guests
         .leaders()
         .into_iter()
-        .filter_map(|(pid, _)| {
+        .filter_map(|GuestThread { pid, .. }| {
             let processes = guests.processes_of(pid);
             Some(GuestUsage {
                 pid,
@@ -143,7 +143,9 @@ fn uses(guests: &Guests) -> Vec<GuestUsage> {
 
 pub fn sample(guests: &Guests, init: Pid) -> Option<CpuSample> {
     let running = guests.leaders();
-    let running = running.iter().filter_map(|(pid, _)| cpu_time_ns(guests, *pid));
+    let running = running
+        .iter()
+        .filter_map(|leader| cpu_time_ns(guests, leader.pid));
     let nanoseconds: i128 = running.sum();
     // Count this session process too, since it works for the guests.
     let own = clock_gettime(ClockId::ProcessCPUTime);

@@ -12,7 +12,7 @@ use std::ffi::CString;
 use afield_context::Context;
 use afield_fuse_device::{HANDLE, RESERVED_BITS, SPECIAL};
 use afield_fuse_server::FuseServer;
-use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode};
 use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, PROGRAM};
 use afield_link::wire::Inherited;
 use afield_linux::{Pid, proc};
@@ -101,7 +101,9 @@ fn held_by(
         // Skip descriptors that were just closed and node-local objects.
         let file = path(&format!("fd/{number}"));
         let what = match fuse_inode(&file) {
-            Some((mount, node)) if tree.mounts.is_mount(mount) => home_counterpart(proxies, files, node),
+            Some(FuseInode { mount, inode: node }) if tree.mounts.is_mount(mount) => {
+                home_counterpart(proxies, files, node)
+            }
             Some(_) => None,
             None => device(&file, 0),
         };
@@ -109,7 +111,7 @@ fn held_by(
             held.insert(number, what);
         }
     }
-    if let Some((mount, node)) = fuse_inode(&path("exe"))
+    if let Some(FuseInode { mount, inode: node }) = fuse_inode(&path("exe"))
         && tree.mounts.is_mount(mount)
         && node & (HANDLE | SPECIAL | RESERVED_BITS) == 0
     {

@@ -12,7 +12,7 @@ use afield_image::Clocks;
 use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
-use afield_link::migration::{MovedGuest, Refusal, SwapStep};
+use afield_link::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::shortcuts::Shortcuts;
@@ -367,11 +367,7 @@ impl Node for Server {
         Ok(())
     }
 
-    fn precopy(
-        &self,
-        pid: Pid,
-        answer: Answer<Result<(MovedGuest, u64), Refusal>>,
-    ) -> Result<(), SessionError> {
+    fn precopy(&self, pid: Pid, answer: Answer<Result<PrecopyStart, Refusal>>) -> Result<(), SessionError> {
         if self.is_contained {
             return self.reply_from_thread(answer, || Err(CONTAINED.into()));
         }

@@ -450,7 +450,7 @@ impl Spawner {
         let _choosing = self.choosing_cpus.lock();
         let guests = self.supervisor.context.guests.leaders().into_iter();
         let occupied: Vec<u16> = guests
-            .flat_map(|(_, leader)| affinity::restriction(leader))
+            .flat_map(|leader| affinity::restriction(leader.tid))
             .collect();
         affinity::restrict(tid, &spawn.cpus, &occupied).map_err(|error| failed("sched_setaffinity", &error))
     }

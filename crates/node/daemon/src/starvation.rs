@@ -52,7 +52,7 @@ fn is_crowded_out(cpu: CpuUse, cpus: u32) -> bool {
 
 fn runnable(guests: &Guests) -> Vec<Pid> {
     let is_runnable = |thread| process::state(thread) == Some(b'R');
-    let pids = guests.leaders().into_iter().map(|(pid, _)| pid);
+    let pids = guests.leaders().into_iter().map(|leader| leader.pid);
     pids.filter(|pid| guests.threads_of(*pid).into_iter().any(is_runnable))
         .collect()
 }

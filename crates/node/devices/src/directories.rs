@@ -9,6 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use afield_link::resources::NodeDirectory;
+use afield_linux::UserIds;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstat, openat2};
 use rustix::io::Errno;
 
@@ -143,7 +144,7 @@ impl Directory {
     }
 
     /// Makes the directory usable by the guests of a node that runs as root, which have ids that own nothing.
-    pub fn share_with(&mut self, user: (u32, u32), has_account: bool) -> io::Result<()> {
+    pub fn share_with(&mut self, user: UserIds, has_account: bool) -> io::Result<()> {
         if self.lock.is_some() {
             shifted_ids::give(&self.source, user)?;
         }

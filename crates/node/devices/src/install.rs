@@ -15,7 +15,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use afield_fuse_device::grafts::{Graft, GraftKind};
-use afield_guests::sys::inodes::fuse_inode_of;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode_of};
 use afield_guests::sys::namespaces::{mount, unshare};
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -279,7 +279,8 @@ impl Tree<'_> {
             ResolveFlags::CACHED,
         )
         .is_ok();
-        if let Some((_, parent)) = fuse_inode_of(directory.as_fd()).filter(|_| !is_cached) {
+        if let Some(FuseInode { inode: parent, .. }) = fuse_inode_of(directory.as_fd()).filter(|_| !is_cached)
+        {
             (self.register)(Graft {
                 parent,
                 name: name.as_bytes().to_vec(),

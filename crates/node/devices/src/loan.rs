@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use afield_link::devices::{DeviceRequest, GPU_VARIABLES, Inventory, NAMES_MAX};
 use afield_link::resources::DIRECTORIES_MAX;
 use afield_link::wire::{Hello, SessionRefusal, Spawn};
+use afield_linux::UserIds;
 use rustix::process::Gid;
 
 use crate::catalog::Catalog;
@@ -93,7 +94,13 @@ impl Lender {
         }
 
         if rustix::process::geteuid().is_root() {
-            loan.share_with((hello.uid, hello.gid), self.directories.is_none());
+            loan.share_with(
+                UserIds {
+                    uid: hello.uid,
+                    gid: hello.gid,
+                },
+                self.directories.is_none(),
+            );
         }
         Ok(loan)
     }
@@ -222,7 +229,7 @@ impl Loan {
 
     /// Gives the guests of a node that runs as root access to the loan. Root in a container may lack the privilege. The
     /// files' own permissions then apply.
-    fn share_with(&mut self, user: (u32, u32), has_account: bool) {
+    fn share_with(&mut self, user: UserIds, has_account: bool) {
         for directory in &mut self.directories {
             if let Err(error) = directory.share_with(user, has_account) {
                 tracing::info!("{} keeps its owners: {error}", directory.source.display());

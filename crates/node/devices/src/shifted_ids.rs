@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use afield_guests::sys::process::wait_for_exit;
-use afield_linux::{Pid, clone};
+use afield_linux::{Pid, UserIds, clone};
 
 use crate::sys;
 
@@ -15,14 +15,14 @@ use crate::sys;
 pub const SHIFTED_IDS: (u32, u32) = (0x8000_0000, 0x7fff_ffff);
 
 /// Makes home's user and group the owner of `path`.
-pub(crate) fn give(path: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub(crate) fn give(path: &Path, UserIds { uid, gid }: UserIds) -> io::Result<()> {
     let shifted = |id| SHIFTED_IDS.0.checked_add(id);
     std::os::unix::fs::chown(path, shifted(uid), shifted(gid))
 }
 
 /// Changes a detached mount so that guests see the node's ids in it, except that home's user and group take the place of
 /// those that own its top directory.
-pub(crate) fn map_owner(tree: &OwnedFd, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub(crate) fn map_owner(tree: &OwnedFd, UserIds { uid, gid }: UserIds) -> io::Result<()> {
     let top = rustix::fs::fstat(tree)?;
     let (mut reader, writer) = io::pipe()?;
     let child = clone::fork_with(libc::CLONE_NEWUSER as u64, libc::SIGCHLD, None)?;

@@ -4,6 +4,7 @@ use std::mem::MaybeUninit;
 use std::time::Duration;
 use std::{fs, io};
 
+use crate::sys::inodes::FuseInode;
 use afield_linux::Pid;
 pub use afield_linux::proc::has_queued_descriptors;
 use afield_linux::proc::{self, Call, Census, CurrentCall, FdInfo, Holders, call_now, empty_if_gone};
@@ -49,7 +50,7 @@ pub fn try_look_up(tid: Pid, number: u32) -> io::Result<Option<Descriptor>> {
 /// Finds the inode number that `fdinfo` lacks before Linux 5.14, without causing a FUSE request.
 fn inode_by_link(tid: Pid, number: u32) -> Option<u64> {
     let link = std::ffi::CString::new(format!("/proc/{tid}/fd/{number}")).ok()?;
-    if let Some((_, inode)) = crate::sys::inodes::fuse_inode(&link) {
+    if let Some(FuseInode { inode, .. }) = crate::sys::inodes::fuse_inode(&link) {
         return Some(inode);
     }
     let status = rustix::fs::statx(CWD, &link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;

@@ -278,11 +278,16 @@ impl Guests {
         registry.process(registry.thread(tid)?.pid)?.earlier_statistics
     }
 
-    /// Returns the home pid and leader tid of every guest.
-    pub fn leaders(&self) -> Vec<(Pid, Pid)> {
+    /// Returns the leader thread of every guest.
+    pub fn leaders(&self) -> Vec<GuestThread> {
         let register = self.lock();
         let processes = register.processes.iter();
-        processes.map(|(pid, process)| (*pid, process.leader)).collect()
+        processes
+            .map(|(pid, process)| GuestThread {
+                tid: process.leader,
+                pid: *pid,
+            })
+            .collect()
     }
 
     /// Whether a process is, or has been, a guest.

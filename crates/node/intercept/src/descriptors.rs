@@ -6,7 +6,7 @@ use afield_context::Context;
 use afield_fuse_device::{HANDLE, RESERVED_BITS, SPECIAL};
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_guests::links::MagicLink;
-use afield_linux::Pid;
+use afield_linux::{Pid, ThreadFd};
 use afield_proxies::Proxies;
 use afield_tree::Tree;
 use tracing::debug;
@@ -113,7 +113,7 @@ impl Descriptors {
             &self.tree,
             &self.proxies,
             &self.installer,
-            (pid, number),
+            ThreadFd::new(pid, number),
             named,
             &descriptor,
         );

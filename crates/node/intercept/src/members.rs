@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{self, Contained, Handler, nr};
 use afield_context::threads::start;
+use afield_guests::contained::addresses;
 use afield_guests::contained::{Job, Member, MemberCall, ToInit};
 use afield_guests::descriptors::is_directory;
 use afield_guests::sys::inodes::fuse_inode;
@@ -260,7 +261,7 @@ impl MemberCalls {
         match address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes()) {
             Some(path) => call.number as u32 == nr::CONNECT && matches!(path, [1..=u8::MAX, ..]),
             None => routes::socket_address(&address)
-                .is_some_and(|address| afield_contain::leads_home(address, &self.home_ports)),
+                .is_some_and(|address| addresses::leads_home(address, &self.home_ports)),
         }
     }
 

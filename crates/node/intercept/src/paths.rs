@@ -11,7 +11,7 @@ use afield_file_client::ACCESS_ACL;
 use afield_fuse_device::HIDDEN_PROC;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::links::{MagicLink, file_link};
-use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{CallContext, HandleOp};
@@ -526,9 +526,12 @@ pub(super) fn working_directory(
 /// and watched for changes by home.
 pub(super) fn cached_working_directory(tree: &Tree, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
     let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
-    let (mount_id, node) = fuse_inode(&place("cwd")?)?;
+    let FuseInode {
+        mount: mount_id,
+        inode: node,
+    } = fuse_inode(&place("cwd")?)?;
     // After `chroot`, only home can resolve the path.
-    let (_, root) = fuse_inode(&place("root")?)?;
+    let FuseInode { inode: root, .. } = fuse_inode(&place("root")?)?;
     let leads_there =
         root == ROOT_INODE && tree.mounts.is_mount(mount_id) && tree.cached().leads_to(path, node);
     leads_there.then(|| [path, b"\0"].concat())

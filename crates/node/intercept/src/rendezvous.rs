@@ -25,7 +25,7 @@ use afield_abi::mapped_files::Use;
 use afield_abi::rendezvous::{self, Mapped};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
-use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode};
 use afield_link::wire::CallContext;
 use afield_linux::Errno;
 
@@ -93,7 +93,7 @@ fn shared_object(descriptors: &Descriptors, call: &InterceptedCall) -> Option<Ma
     let may_change = is_writable
         || descriptors.home_handle(call.tid, number as u32).is_some()
         || fuse_inode(&CString::new(link).ok()?)
-            .is_some_and(|(_, inode)| descriptors.tree.cached().is_written_elsewhere(inode));
+            .is_some_and(|FuseInode { inode, .. }| descriptors.tree.cached().is_written_elsewhere(inode));
     match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
         Mapped::File if !is_writable => Some(Mapped::ChangingFile),
         _ if descriptors.mappings.classify(path.as_os_str().as_bytes()) == Use::Locks => {

@@ -77,25 +77,31 @@ pub(super) fn flush(
         _ => Vec::new(),
     };
     if !duplicates && others.is_empty() {
-        close(proxies, (handle, inode), GuestThread { tid, pid })?;
+        close(proxies, ProxyFile { handle, inode }, GuestThread { tid, pid })?;
         return Ok(Outcome::Reply(done));
     }
 
     Ok(Outcome::Close(Closing {
         unique,
-        file: (handle, inode),
+        file: ProxyFile { handle, inode },
         caller: GuestThread { tid, pid },
         duplicates,
         others,
     }))
 }
 
+/// A proxy, and the hidden FUSE file that represents it.
+#[derive(Debug, Clone, Copy)]
+struct ProxyFile {
+    handle: u64,
+    inode: u64,
+}
+
 /// A `FLUSH` by a guest that may have other descriptors for the file.
 #[derive(Debug)]
 pub struct Closing {
     unique: u64,
-    /// The handle and the inode.
-    file: (u64, u64),
+    file: ProxyFile,
     caller: GuestThread,
     /// Whether the thread's own descriptors must be searched.
     duplicates: bool,
@@ -106,12 +112,11 @@ pub struct Closing {
 impl Closing {
     /// Searches the descriptors, and returns the FUSE reply.
     pub fn run(self, proxies: &Proxies) -> Vec<u8> {
-        let (_, inode) = self.file;
         let is_open = self.duplicates && has_duplicate(proxies, self.file, self.caller)
             || self
                 .others
                 .iter()
-                .any(|other| holds_inode(*other, inode, &mut None));
+                .any(|other| holds_inode(*other, self.file.inode, &mut None));
         let closed = match is_open {
             true => Ok(()),
             false => close(proxies, self.file, self.caller),
@@ -130,7 +135,7 @@ impl Closing {
 /// A program that redirects its output again and again keeps the original in one place, so that is remembered.
 fn has_duplicate(
     proxies: &Proxies,
-    (handle, inode): (u64, u64),
+    ProxyFile { handle, inode }: ProxyFile,
     GuestThread { tid, pid }: GuestThread,
 ) -> bool {
     let exchange = |hint| {
@@ -146,7 +151,7 @@ fn has_duplicate(
 
 fn close(
     proxies: &Proxies,
-    (handle, inode): (u64, u64),
+    ProxyFile { handle, inode }: ProxyFile,
     GuestThread { tid, pid }: GuestThread,
 ) -> Result<(), Errno> {
     let is_terminal = proxies

@@ -47,7 +47,7 @@ impl Editors {
     }
 
     /// Records home's answer to the wait for a key.
-    pub(super) fn arrived(&self, (handle, pid): (u64, Pid), key: Option<u8>) {
+    pub(super) fn arrived(&self, handle: u64, pid: Pid, key: Option<u8>) {
         let mut editors = self.0.lock();
         if editors.remove(&handle) == Some((pid, Phase::AwaitsKey))
             && key.is_some_and(|key| !COMMAND_KEYS.contains(&key))
@@ -82,7 +82,7 @@ mod tests {
         };
         assert!(!editors.admit(SHELL, &wait));
         meanwhile(&editors);
-        editors.arrived((TERMINAL, SHELL), Some(key));
+        editors.arrived(TERMINAL, SHELL, Some(key));
 
         let overtakes = editors.admit(SHELL, &Operation::new(HandleOp::Append, TERMINAL));
         assert_eq!(editors.admit(SHELL, &wait), overtakes);

@@ -102,7 +102,7 @@ impl Keys {
     }
 
     /// Records the key that home has read for thread `tid`, and whether more input follows.
-    pub(super) fn arrived(&self, (handle, tid): (u64, Pid), key: Option<(u8, bool)>) {
+    pub(super) fn arrived(&self, handle: u64, tid: Pid, key: Option<(u8, bool)>) {
         let ((key, has_more), time) = (key.unzip(), Instant::now());
         self.0.lock().insert(
             handle,

@@ -62,6 +62,7 @@ pub use crate::hidden::hidden_entry;
 pub use crate::offsets::Transfer;
 pub use crate::operations::Operation;
 pub use crate::table::{Handles, ObjectKind, ReadinessSample, readiness_of};
+pub use crate::whole_writes::count_before_cancel;
 
 /// Runs on the memory thread, and returns a FUSE request that it must serve again before any other work. That work might store into a
 /// page whose writeback is this request.

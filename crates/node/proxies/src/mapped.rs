@@ -243,7 +243,9 @@ fn find_mapper(proxies: &Proxies, header: &RequestHeader, body: &[u8]) {
     let request = [header.as_bytes(), body].concat();
     proxies.queues.retries.send(Box::new(move |proxies| {
         let mut others = proxies.context.guests.leaders().into_iter();
-        let Some((pid, _)) = others.find(|&(_, leader)| maps(leader, inode)) else {
+        let Some(GuestThread { pid, .. }) =
+            others.find(|&GuestThread { tid: leader, .. }| maps(leader, inode))
+        else {
             proxies.reply(&error_reply(unique, Errno::EIO));
             return None;
         };

@@ -87,9 +87,9 @@ fn end_wait_for_key(proxies: &Proxies, unique: u64, request: &PendingOperation, 
     proxies
         .handles
         .editors
-        .arrived((request.handle, request.pid), key.map(|(key, _)| key));
+        .arrived(request.handle, request.pid, key.map(|(key, _)| key));
     if key.is_some() || !request.interrupted {
-        proxies.handles.keys.arrived((request.handle, request.tid), key);
+        proxies.handles.keys.arrived(request.handle, request.tid, key);
     }
     if key.is_none() {
         proxies.wake(request.handle);

@@ -295,22 +295,24 @@ impl Call<'_> {
             reply = data_reply(unique, &[bytes]);
             Ok(())
         };
-        let who = (request.handle, pid);
-        let blocks = match handles
-            .streams
-            .read(proxies, who, piece, ReadOptions::default(), give)
-        {
-            Read::Some(_) => return Ok(Outcome::Reply(reply)),
-            Read::WouldBlock if request.flags & libc::O_NONBLOCK as u32 != 0 => return Err(Errno::EAGAIN),
-            Read::Failed(errno) => return Err(errno),
-            Read::InFlight => {
-                let again = Retry::Request(self.request.bytes.to_vec());
-                handles.streams.park(proxies, who.0, piece, again);
-                return Ok(Outcome::Later);
-            }
-            Read::WouldBlock => true,
-            Read::Forward => false,
-        };
+        let blocks =
+            match handles
+                .streams
+                .read(proxies, request.handle, pid, piece, ReadOptions::default(), give)
+            {
+                Read::Some(_) => return Ok(Outcome::Reply(reply)),
+                Read::WouldBlock if request.flags & libc::O_NONBLOCK as u32 != 0 => {
+                    return Err(Errno::EAGAIN);
+                }
+                Read::Failed(errno) => return Err(errno),
+                Read::InFlight => {
+                    let again = Retry::Request(self.request.bytes.to_vec());
+                    handles.streams.park(proxies, request.handle, piece, again);
+                    return Ok(Outcome::Later);
+                }
+                Read::WouldBlock => true,
+                Read::Forward => false,
+            };
 
         let known = self.state_of(request.handle)?;
         let filling = mapped.then(|| PageFill::new(inode, request.offset, size));
@@ -423,7 +425,6 @@ impl Call<'_> {
                 handles.streams.keep_failure(request.handle, *errno);
             }
         };
-        let who = (request.handle, pid);
         let goes_on = match known.kind.is_stream() {
             true => {
                 !(known.kind == ObjectKind::Terminal
@@ -432,7 +433,17 @@ impl Call<'_> {
             // Asynchronous writes use home's current file offset, so it must match.
             false => shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64)),
         };
-        if write_behind(proxies, who, self.request.header.inode, known, goes_on, data).inspect_err(keep)? {
+        if write_behind(
+            proxies,
+            request.handle,
+            pid,
+            self.request.header.inode,
+            known,
+            goes_on,
+            data,
+        )
+        .inspect_err(keep)?
+        {
             handles.transfers.note_write(proxies, tid, data.len() as i64);
             if !known.kind.is_stream() {
                 handles.advance(request.handle, data.len() as i64);
@@ -781,14 +792,15 @@ fn checks_standard_descriptors(tid: Pid, events: u32) -> bool {
 /// forward the write. Either way, the file's other handles learn of it.
 pub(super) fn write_behind(
     proxies: &Proxies,
-    who @ (handle, _): (u64, Pid),
+    handle: u64,
+    pid: Pid,
     inode: u64,
     known: ObjectState,
     goes_on: bool,
     data: &[u8],
 ) -> Result<bool, Errno> {
     let streams = &proxies.handles.streams;
-    let is_sent = goes_on && streams.write(proxies, who, data)?;
+    let is_sent = goes_on && streams.write(proxies, handle, pid, data)?;
 
     let others = proxies.special.handles_of_file(inode);
     for other in others

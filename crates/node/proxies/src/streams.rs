@@ -296,7 +296,8 @@ impl Streams {
     pub(super) fn read(
         &self,
         proxies: &Proxies,
-        (handle, pid): (u64, Pid),
+        handle: u64,
+        pid: Pid,
         size: usize,
         how: ReadOptions,
         give: impl FnOnce(&[u8]) -> Result<(), Errno>,
@@ -365,12 +366,7 @@ impl Streams {
         Read::Some(count)
     }
 
-    pub(super) fn write(
-        &self,
-        proxies: &Proxies,
-        (handle, pid): (u64, Pid),
-        data: &[u8],
-    ) -> Result<bool, Errno> {
+    pub(super) fn write(&self, proxies: &Proxies, handle: u64, pid: Pid, data: &[u8]) -> Result<bool, Errno> {
         if data.is_empty() {
             return self.take_failure(handle).map_or(Ok(false), Err);
         }

@@ -24,7 +24,7 @@ use afield_guests::sys::credentials::{self, UNLIMITED};
 use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, reply_flags};
-use afield_linux::arch::{nr, page_bytes};
+use afield_linux::arch::{RESTART_ALWAYS, nr, page_bytes};
 use afield_linux::proc::{CurrentCall, Status};
 use afield_linux::{Errno, Pid};
 use afield_sync::mpsc::{Receiver, Sender, channel};
@@ -160,14 +160,7 @@ impl Writer {
         let known = proxies.handles.get(handle).ok_or(Errno::EBADF)?;
         let goes_on =
             !(known.kind == ObjectKind::Terminal && terminals::sends_query(proxies, self.tid, handle, data));
-        if write_behind(
-            proxies,
-            (handle, self.pid),
-            self.header.inode,
-            known,
-            goes_on,
-            data,
-        )? {
+        if write_behind(proxies, handle, self.pid, self.header.inode, known, goes_on, data)? {
             return Ok((data.len(), false));
         }
 
@@ -252,11 +245,11 @@ impl Writer {
     }
 }
 
-/// Returns the count of a cancelled write, unless it has ended for a reason of its own.
-fn count_before_cancel(result: i64, notes: u32) -> Option<usize> {
+/// Returns how much a write or send had transferred when it was cancelled for an heir, or `None` if it ended for a reason of its own.
+pub fn count_before_cancel(result: i64, notes: u32) -> Option<usize> {
     match result {
         _ if notes & reply_flags::PIPE_SIGNAL != 0 => None,
-        _ if result == Errno::EINTR.negated() => Some(0),
+        _ if result == Errno::EINTR.negated() || result == RESTART_ALWAYS => Some(0),
         _ => result.try_into().ok(),
     }
 }

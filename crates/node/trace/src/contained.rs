@@ -15,6 +15,14 @@ use crate::Tracees;
 
 const END_INTERVAL: Duration = Duration::from_millis(2);
 
+/// How a contained job has ended.
+#[derive(Debug, Clone, Copy)]
+pub struct JobEnd {
+    /// The wait status.
+    pub status: i32,
+    pub usage: Usage,
+}
+
 /// The relays of the jobs that have started.
 pub struct Relays {
     context: Arc<Context>,
@@ -27,7 +35,7 @@ struct Relay {
     /// The state that was last sent to the job's init.
     hold: Hold,
     /// The wait status and usage to report in place of the relay's own.
-    outcome: Option<(i32, Usage)>,
+    outcome: Option<JobEnd>,
     /// The relay's death, until its members are gone too.
     end: Option<WaitEvent>,
 }
@@ -56,7 +64,7 @@ impl Relays {
         are_alive
     }
 
-    pub(crate) fn set_outcome(&mut self, pid: Pid, outcome: (i32, Usage)) {
+    pub(crate) fn set_outcome(&mut self, pid: Pid, outcome: JobEnd) {
         self.relays
             .entry(pid)
             .and_modify(|relay| relay.outcome = Some(outcome));
@@ -74,7 +82,7 @@ impl Relays {
     }
 
     /// Forgets a guest that has ended, and returns the outcome of its job.
-    pub(crate) fn remove(&mut self, pid: Pid) -> Option<(i32, Usage)> {
+    pub(crate) fn remove(&mut self, pid: Pid) -> Option<JobEnd> {
         let relay = self.relays.remove(&pid)?;
         self.context.guests.remove_job(pid);
         relay.outcome

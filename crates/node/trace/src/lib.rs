@@ -103,6 +103,7 @@ use tracing::debug;
 
 pub use afield_life::node::Pause;
 pub use attached::{Debuggers, Waiter};
+pub use contained::JobEnd;
 pub use filters::Watch;
 pub use handle::Handle;
 pub use injected::{BlockedThread, OnInjected};

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use afield_abi::syscalls::CLONE3_AT_HOME;
-use afield_abi::usage::Usage;
 use afield_context::tracer::Correction;
 use afield_context::{Context, receipts};
 use afield_guests::GuestThread;
@@ -49,7 +48,7 @@ use crate::stopped_calls::StoppedCalls;
 use crate::tracees::{Keep, Operation, Process, Resume, Thread, Tracees, interrupt};
 use crate::usage::usage_of;
 use crate::{
-    Handle, Order, Supervisor, died, exec, locks, log_failure, log_send_error, restarts, semaphores,
+    Handle, JobEnd, Order, Supervisor, died, exec, locks, log_failure, log_send_error, restarts, semaphores,
     signalfd, watches,
 };
 
@@ -189,7 +188,7 @@ impl Tracer {
     }
 
     /// Ends a relay, and reports this wait status and usage for it. Its own exit would wait for home to cancel its read of the terminal.
-    pub fn end_relay(&mut self, pid: Pid, outcome: (i32, Usage)) {
+    pub fn end_relay(&mut self, pid: Pid, outcome: JobEnd) {
         self.relays.set_outcome(pid, outcome);
         self.tracees.kill(pid);
     }
@@ -750,7 +749,10 @@ impl Tracer {
         match end {
             Some(Effect::ReportExit) => {
                 let (context, supervisor) = (Arc::clone(&self.context), Arc::clone(&self.supervisor));
-                let (status, usage) = outcome.unwrap_or((event.status, usage_of(&event.usage)));
+                let JobEnd { status, usage } = outcome.unwrap_or(JobEnd {
+                    status: event.status,
+                    usage: usage_of(&event.usage),
+                });
                 receipts::note_exit(&context, pid, status);
                 self.reports.add(move || {
                     supervisor.flush_closes();

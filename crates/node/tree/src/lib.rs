@@ -20,6 +20,7 @@ use afield_file_client::{Client, StatCall};
 use afield_fuse_device::HANDLE;
 use afield_fuse_device::grafts::Grafts;
 use afield_guests::sys::inodes;
+use afield_guests::sys::inodes::FuseInode;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
 use afield_sync::{RwLock, RwLockReadGuard, rank};
@@ -95,7 +96,7 @@ impl Tree {
     /// Returns the FUSE inode ID of the file at home that the link `/proc/{tid}/{what}` refers to.
     pub fn inode_of(&self, tid: Pid, what: &str) -> Option<u64> {
         let link = CString::new(format!("/proc/{tid}/{what}")).ok()?;
-        let (mount, inode) = inodes::fuse_inode(&link)?;
+        let FuseInode { mount, inode } = inodes::fuse_inode(&link)?;
         self.mounts.is_mount(mount).then_some(inode)
     }
 

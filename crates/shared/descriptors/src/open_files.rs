@@ -4,9 +4,9 @@ use std::os::fd::BorrowedFd;
 
 use afield_abi::state::{Row, descriptors as rows};
 use afield_link::migration::{Refusal, Tie};
-use afield_linux::Pid;
 use afield_linux::kcmp::{is_watched, other_table, same_table};
 use afield_linux::proc::{self, Doubt, FdInfo, FileClass, Reference, Registration, age_of};
+use afield_linux::{Pid, ThreadFd};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::time::Timespec;
@@ -29,7 +29,7 @@ pub type Other = (Pid, Pid);
 
 /// Builds the error that refuses a move because two processes share an open file. The error is marked
 /// temporary if either process has just been forked.
-fn refuse_shared(row: Row, (tid, number): (Pid, u32), (pid, other): Other) -> Refusal {
+fn refuse_shared(row: Row, ThreadFd { tid, number }: ThreadFd, (pid, other): Other) -> Refusal {
     Refusal {
         why: row.refusal(format_args!("descriptor {number}, with process {pid}")),
         is_temporary: [tid, other]
@@ -62,7 +62,7 @@ pub fn check_table(leader: Pid, others: impl IntoIterator<Item = Other>) -> Resu
 
 /// Describes the other holders of a directory, signalfd or `epoll` instance, given a census's `references` and `doubt`. Returns `None` if there are none.
 pub fn tie<'a>(
-    own: (Pid, u32),
+    own: ThreadFd,
     class: FileClass,
     references: impl IntoIterator<Item = &'a Reference>,
     doubt: Option<Doubt>,
@@ -79,10 +79,10 @@ pub fn tie<'a>(
     others.dedup_by_key(|other| other.pid);
 
     Some(Tie {
-        number: own.1,
+        number: own.number,
         refusal: match others.last() {
             Some(other) => refuse_shared(row, own, (other.pid, other.tid)),
-            None => refuse_unknown(own.1, doubt?),
+            None => refuse_unknown(own.number, doubt?),
         },
         holders: others.iter().map(|other| (other.pid, other.number)).collect(),
         is_whole: true,
@@ -93,13 +93,18 @@ pub fn tie<'a>(
 ///
 /// A shared instance without `FD_CLOEXEC` is refused, since all its holders are likely to change it.
 pub fn epoll_registrations(
-    (tid, epoll): (Pid, u32),
+    ThreadFd { tid, number: epoll }: ThreadFd,
     tie: Option<&mut Tie>,
     signalfds: &[u32],
 ) -> Result<Vec<Registration>, Refusal> {
     let info = FdInfo::of(tid, epoll)?;
     let is_open = |&((number, ..), index): &(Registration, u32)| {
-        is_watched((tid, number), (tid, epoll), (number, index))
+        is_watched(
+            ThreadFd::new(tid, number),
+            ThreadFd::new(tid, epoll),
+            number,
+            index,
+        )
     };
     let (open, stale): (Vec<_>, Vec<_>) = info.registrations().into_iter().partition(is_open);
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
-use crate::migration::{MovedGuest, Refusal, SwapStep};
+use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use crate::outage::{CachedOpens, WaitingCall};
 use crate::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
@@ -136,7 +136,7 @@ pub trait Node {
     /// file offset.
     #[at_most_once]
     #[later]
-    fn precopy(&self, pid: Pid) -> Result<(MovedGuest, u64), Refusal>;
+    fn precopy(&self, pid: Pid) -> Result<PrecopyStart, Refusal>;
     /// Starts one pass of copying a running guest's memory. Home then fetches the data with
     /// [`pages`](Self::pages). The first pass covers all pages; each later pass covers those dirtied since
     /// the previous one began.

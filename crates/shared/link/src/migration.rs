@@ -100,6 +100,14 @@ pub struct Tie {
     pub refusal: Refusal,
 }
 
+/// A guest whose pre-copy has begun.
+#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
+pub struct PrecopyStart {
+    pub guest: MovedGuest,
+    /// For how long the guest was stopped to describe it.
+    pub pause_ns: u64,
+}
+
 /// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {

@@ -6,6 +6,7 @@
 pub mod arch;
 pub mod cgroup;
 mod errno;
+mod ids;
 pub mod inject;
 mod limit;
 pub mod machine;
@@ -18,6 +19,7 @@ mod sys;
 mod timer;
 
 pub use errno::Errno;
+pub use ids::{ThreadFd, UserIds};
 pub use limit::Limit;
 pub use pid::Pid;
 pub use sys::{

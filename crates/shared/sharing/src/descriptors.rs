@@ -12,14 +12,18 @@ use afield_image::{Content, Image, Mapping, Pages};
 use afield_link::migration::Refusal;
 use afield_link::sharing::{Attributes, MemoryFile, ObjectId, SharedDescriptors};
 use afield_link::wire::{Descriptor, Inherited};
-use afield_linux::Pid;
 use afield_linux::kcmp::same_open_file;
+use afield_linux::{Pid, ThreadFd};
 
 use crate::procfs::{OpenFile, View};
 use crate::survey::{Survey, User};
 
 fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
-    one.object.id == other.object.id && same_open_file((one.tid, one.number), (other.tid, other.number))
+    one.object.id == other.object.id
+        && same_open_file(
+            ThreadFd::new(one.tid, one.number),
+            ThreadFd::new(other.tid, other.number),
+        )
 }
 
 impl Survey {

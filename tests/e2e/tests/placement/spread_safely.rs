@@ -74,6 +74,7 @@ fn a_reader_without_a_writer_stays_on_its_node() {
     let script = concat!(
         write_files!("spread_safely/", "lone_reader.py"),
         "
+        export AFIELD_TEST_SHORT_TIMERS=search-for-writers
         ln -s /usr/bin/python3 worker
         spread worker,true 'sent true /bin/true; sent worker ./worker lone_reader.py'
         afield log | grep -c 'share.* memory' || :"

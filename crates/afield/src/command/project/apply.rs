@@ -283,7 +283,7 @@ impl Merger<'_> {
         };
         let is_granted = nodes
             .iter()
-            .filter_map(|(place, _)| settings.grant(place))
+            .filter_map(|node| settings.grant(&node.place))
             .all(|grant| grant.network);
         Ok(is_granted && !self.run.view.no_network && !settings.layers.no_network)
     }

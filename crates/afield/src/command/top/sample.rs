@@ -10,7 +10,7 @@ use afield_linux::{Pid, proc};
 use afield_proto::activity::HOME;
 use afield_proto::agents;
 use afield_proto::client::{self, ClientError};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::Change;
 use afield_proto::reports::{Link, NodeState, State};
 use afield_proto::runtime::RuntimeDir;
@@ -87,7 +87,7 @@ pub struct QueuedJob {
 #[derive(Debug)]
 pub struct Sampler {
     runtime: RuntimeDir,
-    places: Vec<(Place, String)>,
+    places: Vec<NamedNode>,
     /// The nodes that need a login. Asking them again could get this machine banned.
     rejected: Vec<NodeState>,
     times: Option<CpuTimes>,
@@ -95,7 +95,7 @@ pub struct Sampler {
 
 impl Sampler {
     /// Creates a sampler for the nodes in `places` and all others that are in use.
-    pub fn new(runtime: RuntimeDir, places: Vec<(Place, String)>) -> Self {
+    pub fn new(runtime: RuntimeDir, places: Vec<NamedNode>) -> Self {
         Self {
             runtime,
             places,
@@ -107,7 +107,7 @@ impl Sampler {
     pub fn sample(&mut self) -> Result<Sample, ClientError> {
         let is_among = |states: &[NodeState], name: &str| states.iter().any(|state| state.node == name);
         let mut places = self.places.clone();
-        places.retain(|(_, name)| !is_among(&self.rejected, name));
+        places.retain(|node| !is_among(&self.rejected, &node.name));
         let mut nodes = agents::nodes(&self.runtime, places, NODES_TIME_MAX, client::Purpose::Monitor)?;
         // A node is listed again once a job uses it.
         self.rejected.retain(|state| !is_among(&nodes, &state.node));

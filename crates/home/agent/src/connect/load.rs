@@ -13,7 +13,7 @@ use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::undelivered::Leftovers;
 use afield_link::wire::presentable;
 use afield_proto::messages::Recovery;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::text::strip_os_error_codes;
 use afield_sync::mpsc;
@@ -76,7 +76,7 @@ impl Connections {
     /// `time_max` is reported as unreachable.
     pub(crate) fn ask_nodes(
         self: &Arc<Self>,
-        nodes: Vec<(Place, String)>,
+        nodes: Vec<NamedNode>,
         environment: Vec<Vec<u8>>,
         time_max: Duration,
     ) -> Vec<NodeState> {
@@ -87,7 +87,7 @@ impl Connections {
     /// returns whether to continue.
     pub(crate) fn query_nodes(
         self: &Arc<Self>,
-        nodes: Vec<(Place, String)>,
+        nodes: Vec<NamedNode>,
         environment: Vec<Vec<u8>>,
         time_max: Duration,
         allocates: bool,
@@ -96,7 +96,9 @@ impl Connections {
         let deadline = Instant::now() + time_max;
         let mut states: Vec<NodeState> = nodes
             .iter()
-            .map(|(_, name)| unreachable(name, format!("no answer within {} s", time_max.as_secs_f32())))
+            .map(|NamedNode { name, .. }| {
+                unreachable(name, format!("no answer within {} s", time_max.as_secs_f32()))
+            })
             .collect();
         let count = nodes.len();
         let work = Arc::new((nodes, environment, AtomicUsize::new(0)));
@@ -108,7 +110,7 @@ impl Connections {
                 // Results after the deadline would be discarded.
                 while Instant::now() < deadline
                     && let index = next.fetch_add(1, Ordering::Relaxed)
-                    && let Some((place, name)) = nodes.get(index)
+                    && let Some(NamedNode { place, name }) = nodes.get(index)
                 {
                     loop {
                         let began = Instant::now();
@@ -211,7 +213,7 @@ impl Connections {
     /// absolute path is in `names`.
     pub(crate) fn inventory(
         &self,
-        (place, name): &(Place, String),
+        NamedNode { place, name }: &NamedNode,
         names: Vec<String>,
     ) -> Result<Inventory, QueryError> {
         let session = self.queried(place, name)?;
@@ -227,7 +229,7 @@ impl Connections {
 
     pub(crate) fn volumes(
         &self,
-        (place, name): &(Place, String),
+        NamedNode { place, name }: &NamedNode,
         request: VolumeRequest,
     ) -> Result<Vec<Volume>, QueryError> {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
@@ -241,7 +243,7 @@ impl Connections {
 
     pub(crate) fn recover(
         &self,
-        (place, name): &(Place, String),
+        NamedNode { place, name }: &NamedNode,
         request: Recovery,
     ) -> Result<Leftovers, QueryError> {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
@@ -251,7 +253,7 @@ impl Connections {
     /// Measures or clears what a node stores for this home.
     pub(crate) fn storage(
         &self,
-        (place, name): &(Place, String),
+        NamedNode { place, name }: &NamedNode,
         request: StorageRequest,
     ) -> Result<Stored, QueryError> {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
@@ -260,7 +262,7 @@ impl Connections {
     }
 
     /// Measures this home's part of a node's cache.
-    pub(crate) fn cache(&self, (place, name): &(Place, String)) -> Result<CacheUsage, QueryError> {
+    pub(crate) fn cache(&self, NamedNode { place, name }: &NamedNode) -> Result<CacheUsage, QueryError> {
         let session = self.queried(place, name)?;
         let usage = session.link.node().cache()?;
         usage.map_err(|why| QueryError::Refused(presentable(&why)))

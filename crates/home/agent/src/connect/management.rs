@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::spawn;
 use afield_proto::agents::{Management, is_among};
-use afield_proto::place::{Place, is_ssh};
+use afield_proto::place::{NamedNode, Place, is_ssh};
 use afield_sync::{Mutex, rank};
 use rustix::fs::{FlockOperation, flock};
 
@@ -76,7 +76,7 @@ impl Connections {
 
     /// Executes a client's request to list nodes, reload the configuration or disconnect idle nodes. Returns
     /// the address and name of each node still in use.
-    pub(crate) fn manage(&self, request: Management) -> Result<Vec<(Place, String)>, ConfigError> {
+    pub(crate) fn manage(&self, request: Management) -> Result<Vec<NamedNode>, ConfigError> {
         match request {
             Management::List => {}
             Management::Reload => self.reload()?,
@@ -94,9 +94,12 @@ impl Connections {
             .into_iter()
             // A node that is named only by its URL stays listed between two programs of a job.
             .filter(|(_, session)| session.guests.deputies().count() > 0 || is_ssh(session.link.name()))
-            .map(|(place, session)| (place, session.link.name().to_owned()))
+            .map(|(place, session)| NamedNode {
+                place,
+                name: session.link.name().to_owned(),
+            })
             .collect();
-        in_use.sort_by(|one, other| one.1.cmp(&other.1));
+        in_use.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(in_use)
     }
 

@@ -15,7 +15,7 @@ use afield_linux::Pid;
 use afield_proto::activity::LogEntry;
 use afield_proto::channel::Incoming;
 use afield_proto::messages::FromSupervisor;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::Listener;
@@ -31,7 +31,7 @@ impl Listener {
         self: &Arc<Self>,
         pid: Pid,
         (socket, incoming): (UnixStream, Incoming),
-        nodes: &[(Place, String)],
+        nodes: &[NamedNode],
         environment: &[Vec<u8>],
         jail: Option<Jail>,
         options: SupervisorOptions,
@@ -62,7 +62,7 @@ impl Listener {
             )
         };
 
-        let views = nodes.iter().map(|(place, _)| view_on(place)).collect();
+        let views = nodes.iter().map(|node| view_on(&node.place)).collect();
         let supervisor = Arc::new(Supervisor::new(socket, views, jailed, options));
         let _busy = self.connections.activity.begin();
         self.migrator.supervisors.insert(pid, &supervisor);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use afield_coordination::events::Kind;
 use afield_link::control::{Availability, Load};
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::Progress;
 use afield_sched::memory::{needed_bytes, reserve_bytes};
 use afield_sync::Mutex;
@@ -47,7 +47,11 @@ impl<'a> Refuges<'a> {
     /// Considers the nodes in use, and configured nodes that need neither ssh nor a launch command.
     pub(super) fn find(migrator: &'a Migrator, source: &'a Arc<Session>) -> Self {
         let mut nodes = migrator.other_nodes(source);
-        nodes.retain(|(place, _)| !migrator.connections.would_restrict(source.export.view(), place));
+        nodes.retain(|node| {
+            !migrator
+                .connections
+                .would_restrict(source.export.view(), &node.place)
+        });
 
         let states = migrator
             .connections
@@ -55,7 +59,7 @@ impl<'a> Refuges<'a> {
         let nodes = nodes
             .into_iter()
             .zip(states)
-            .filter_map(|((place, name), state)| {
+            .filter_map(|(NamedNode { place, name }, state)| {
                 state
                     .platform
                     .as_ref()

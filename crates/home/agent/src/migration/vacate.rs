@@ -14,7 +14,7 @@ use afield_home_sys::proc;
 use afield_home_sys::thread::spawn;
 use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_rpc::Answer;
 use afield_sync::mpsc::{Sender, channel};
 use afield_text::counted;
@@ -263,18 +263,21 @@ impl Migrator {
 
     /// Returns the candidate destinations for evacuating a node's guests. `session` is the connection to that
     /// node. The candidates are the other connected remote nodes, and those configured with a TCP address.
-    pub(super) fn other_nodes(&self, session: &Arc<Session>) -> Vec<(Place, String)> {
+    pub(super) fn other_nodes(&self, session: &Arc<Session>) -> Vec<NamedNode> {
         let (mut nodes, mut seen) = (Vec::new(), HashSet::from([Place::Embedded]));
         for (place, other) in self.sessions.connected() {
             match Arc::ptr_eq(&other, session) {
                 true => _ = seen.insert(place),
-                false => nodes.push((place, other.link.name().to_owned())),
+                false => nodes.push(NamedNode {
+                    place,
+                    name: other.link.name().to_owned(),
+                }),
             }
         }
 
         let known = (self.connections.options.nodes.0)().into_iter();
-        nodes.extend(known.filter(|(place, _)| matches!(place, Place::Tcp { .. })));
-        nodes.retain(|(place, _)| seen.insert(place.clone()));
+        nodes.extend(known.filter(|node| matches!(node.place, Place::Tcp { .. })));
+        nodes.retain(|node| seen.insert(node.place.clone()));
         nodes
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_link::sharing::ReadMapping;
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use afield_sync::mpsc::{Receiver, RecvTimeoutError};
 
 use super::rendezvous::gather;
@@ -21,7 +21,11 @@ use crate::migration::{Migrator, MoveError, ReturnReason};
 use crate::process::supervisor::Supervisor;
 use crate::session::Session;
 
-const PERIOD: Duration = Duration::from_secs(1);
+const PERIOD: Timer = Timer::new(
+    "search-for-writers",
+    Duration::from_secs(1),
+    Duration::from_millis(100),
+);
 
 /// Minimum number of periods between attempts to bring one guest home. An attempt may fail, or an instruction that
 /// home lacks may send the process straight back.
@@ -31,7 +35,7 @@ const BACKOFF_PERIODS: u32 = 30;
 pub(super) fn watch(migrator: &Arc<Migrator>, supervisor: &Supervisor, end: &Receiver<()>) {
     // The number of periods until each guest's next check. Most programs of a build exit before their first.
     let mut delays = HashMap::<Pid, u32>::new();
-    while end.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
+    while end.recv_timeout(PERIOD.get()) == Err(RecvTimeoutError::Timeout) {
         let before = std::mem::take(&mut delays);
         let delay = |pid| before.get(&pid).map_or(1, |delay| delay.saturating_sub(1));
         delays.extend(before.keys().map(|&pid| (pid, delay(pid))));

@@ -13,7 +13,7 @@ use afield_link::stream::Writer;
 use afield_link::wire::Welcome;
 use afield_linux::machine;
 use afield_proto::messages::{Capacity, RemoteProgress, ToSupervisor};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::trips::{Cause, Count};
 use afield_sched::Sampler;
 use afield_sync::mpsc;
@@ -68,11 +68,11 @@ fn report_unallocated(supervisor: &Supervisor, pool: &Pool, index: usize) {
 pub(crate) fn run(
     migrator: &Arc<Migrator>,
     supervisor: &Arc<Supervisor>,
-    nodes: &[(Place, String)],
+    nodes: &[NamedNode],
     environment: &[Vec<u8>],
 ) {
-    let pool = &Arc::new(Mutex::new(Pool::new(nodes.iter().map(|(place, _)| place))));
-    let is_launched = |index: &usize| matches!(nodes[*index].0, Place::Shell(_));
+    let pool = &Arc::new(Mutex::new(Pool::new(nodes.iter().map(|node| &node.place))));
+    let is_launched = |index: &usize| matches!(nodes[*index].place, Place::Shell(_));
     let report_all = |pool: &Pool| {
         let launched = (0..nodes.len()).filter(is_launched);
         // A pending node's own thread may just have reported it as usable.
@@ -82,7 +82,7 @@ pub(crate) fn run(
     };
     let tried = <Mutex<_>>::new(vec![false; nodes.len()]);
     let connect = &|index: usize| {
-        let (place, name) = &nodes[index];
+        let NamedNode { place, name } = &nodes[index];
         if std::mem::replace(&mut tried.lock()[index], true) {
             migrator.connections.rejections.check(place, name)?;
         }
@@ -138,7 +138,7 @@ pub(crate) fn run(
             tracing::warn!("read-only mappings are not checked for writers: {error}");
         }
         if supervisor.jailed.is_none()
-            && nodes.iter().all(|(place, _)| *place != Place::Embedded)
+            && nodes.iter().all(|node| node.place != Place::Embedded)
             && let Err(error) =
                 small_thread("sampling").spawn_scoped(scope, || sample_embedded(migrator, supervisor))
         {
@@ -167,7 +167,7 @@ pub(crate) fn run(
 
             for (index, session) in sessions.iter_mut().enumerate() {
                 if let Some(old) = session.as_mut().filter(|_| is_launched(&index))
-                    && let Some(successor) = migrator.connections.replacement(&nodes[index].0, old)
+                    && let Some(successor) = migrator.connections.replacement(&nodes[index].place, old)
                 {
                     *old = successor;
                 }
@@ -201,7 +201,7 @@ pub(crate) fn run(
             for index in sampler.round(now) {
                 let (known, sender) = (sessions[index].take(), &sender);
                 if known.is_none() && is_launched(&index) {
-                    held[index] = migrator.connections.instances.hold(&nodes[index].0);
+                    held[index] = migrator.connections.instances.hold(&nodes[index].place);
                     state.connecting(index);
                     report_unallocated(supervisor, &state, index);
                 }

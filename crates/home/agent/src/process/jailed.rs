@@ -11,7 +11,7 @@ use std::os::unix::net::UnixListener;
 use afield_confine::jail::Jail;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{FromDeputy, Request};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 
 use super::deputies::DeputyEntry;
@@ -21,7 +21,7 @@ use super::deputies::DeputyEntry;
 #[derive(Debug)]
 pub(crate) struct JailedJob {
     pub(crate) jail: Jail,
-    pub(crate) nodes: Vec<(Place, String)>,
+    pub(crate) nodes: Vec<NamedNode>,
     /// The environment variables for ssh and other commands that connect to the job's nodes. These commands
     /// run outside the job's sandbox.
     pub(crate) environment: Vec<Vec<u8>>,
@@ -44,8 +44,12 @@ impl JailedJob {
         let Request::Run(run) = request else {
             return false;
         };
-        run.place_name = match self.nodes.iter().find(|(place, _)| *place == run.place) {
-            Some((_, name)) => name.clone(),
+        run.place_name = match self
+            .nodes
+            .iter()
+            .find(|NamedNode { place, .. }| *place == run.place)
+        {
+            Some(NamedNode { name, .. }) => name.clone(),
             None if run.place == Place::Embedded => "embedded".to_owned(),
             None => return false,
         };

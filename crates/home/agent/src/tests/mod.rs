@@ -20,7 +20,7 @@ use afield_link::control::{
     GuestUsage, HOME_INTERFACE, HomeClient, Load, NODE_INTERFACE, Node as Asked, Statistics, dispatch_node,
 };
 use afield_link::frame::{FILE_ID, Frame, Kind};
-use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::migration::{MovedGuest, PrecopyStart, Refusal};
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::stream::{LinkError, Reader, Socket, Writer, split};
 use afield_link::wire::{
@@ -160,7 +160,7 @@ impl Asked for RecordedCalls {
         freeze_users(afield_link::sharing::MappedInode, Answer<Result<Vec<afield_link::sharing::FileUser>, String>>);
         lock_owners(Pid, Answer<Result<Vec<(u64, Pid)>, Refusal>>);
         sharers(Vec<Pid>, Answer<Sharers>);
-        precopy(Pid, Answer<Result<(MovedGuest, u64), Refusal>>);
+        precopy(Pid, Answer<Result<PrecopyStart, Refusal>>);
         next_round(Pid, u64, u64, Answer<Result<Option<u64>, String>>);
         swap(Pid, afield_link::migration::SwapStep, Answer<Result<(), String>>);
         pause(u64, Vec<Pid>);

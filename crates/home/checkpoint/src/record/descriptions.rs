@@ -11,7 +11,7 @@ use afield_home_sys::stream::unix_peer;
 use afield_link::promotion::{Contents, Object, PairEnd, SHUT_READING};
 use afield_link::wire::Inherited;
 use afield_linux::proc::{FdInfo, FileClass};
-use afield_linux::{Pid, socket_options};
+use afield_linux::{Pid, ThreadFd, socket_options};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
 use rustix::net::{self, sockopt};
@@ -37,7 +37,7 @@ pub(super) struct OpenFile {
     pub flags: u32,
     pub offset: i64,
     /// The pid and descriptor number of the first process found to have the file open, for messages.
-    holder: (Pid, u32),
+    holder: ThreadFd,
     pub file_type: FileType,
     /// The target of the link in `/proc/PID/fd`.
     pub link: Vec<u8>,
@@ -49,8 +49,8 @@ impl OpenFile {
     /// Reads the type, flags and offset of `file` for a checkpoint. `O_NONBLOCK` and `O_APPEND` are taken
     /// from `seen_flags`, the flags that the checkpointed process sees. A node changes those two flags
     /// without updating home.
-    pub fn new(file: OwnedFd, holder: (Pid, u32), seen_flags: u32) -> Result<Self, Error> {
-        let what = format!("descriptor {}", holder.1);
+    pub fn new(file: OwnedFd, holder: ThreadFd, seen_flags: u32) -> Result<Self, Error> {
+        let what = format!("descriptor {}", holder.number);
         let status = rustix::fs::fstat(&file).context(&what)?;
         let tracked = (libc::O_NONBLOCK | libc::O_APPEND) as u32;
         Ok(Self {
@@ -81,7 +81,7 @@ impl OpenFile {
     /// file.
     fn counter(&self, outsiders: &Outsiders, class: FileClass) -> Option<Object> {
         // An old kernel reveals the mode only to a read, which a process that is running could notice.
-        let own = (Pid::current_thread(), self.file.as_raw_fd() as u32);
+        let own = ThreadFd::new(Pid::current_thread(), self.file.as_raw_fd() as u32);
         if class == FileClass::Eventfd
             && self.info.text("eventfd-semaphore").is_none()
             && outsiders.may_hold(|other| other.may_share(own, class))
@@ -256,7 +256,7 @@ impl OpenFile {
     }
 
     fn refusal(&self, why: impl std::fmt::Display) -> Error {
-        let (pid, number) = self.holder;
+        let ThreadFd { tid: pid, number } = self.holder;
         Error::Refused(format!(
             "descriptor {number} of process {pid} ({}): {why}",
             self.name()
@@ -309,7 +309,7 @@ impl StateRecorder {
     }
 
     /// Adds a directory whose open `file` is at home, and may be shared.
-    pub(super) fn add_directory(&mut self, file: OwnedFd, holder: (Pid, u32)) -> Result<Target, Error> {
+    pub(super) fn add_directory(&mut self, file: OwnedFd, holder: ThreadFd) -> Result<Target, Error> {
         let flags = rustix::fs::fcntl_getfl(&file).context("a directory")?.bits();
         let open = OpenFile::new(file, holder, flags)?;
         // Only a descriptor at home can take the lock again, or be the original that has survived.
@@ -318,7 +318,8 @@ impl StateRecorder {
         }
 
         let (file, offset) = (self.files.add_open(&open.file, flags, open.offset)?, open.offset);
-        self.lenders.add_original(holder, open.file)?;
+        self.lenders
+            .add_original((holder.tid, holder.number), open.file)?;
         Ok(Target::File { file, flags, offset })
     }
 
@@ -331,7 +332,7 @@ impl StateRecorder {
         let mut channels = super::channels::save(&mut self.state, &all, outsiders)?;
 
         for (index, open) in all.iter().enumerate() {
-            let ((pid, number), stream) = (open.holder, self.state.standard_stream(index, 0));
+            let (ThreadFd { tid: pid, number }, stream) = (open.holder, self.state.standard_stream(index, 0));
             let kind = match channels.remove(&index) {
                 Some(kind) => kind,
                 None => self.classify(open, &all, &mut saved, outsiders)?,
@@ -434,7 +435,7 @@ impl StateRecorder {
             }
         };
 
-        let (pid, number) = open.holder;
+        let ThreadFd { tid: pid, number } = open.holder;
         self.lose(
             pid,
             &format!(
@@ -448,7 +449,7 @@ impl StateRecorder {
     /// Returns the output stream that the first process has set aside in the pipe `open`, as a shell does during
     /// `{ …; } > file`. Such a copy is close-on-exec, which a pipe that a program inherits is not.
     fn former_stream(&self, open: &OpenFile) -> Option<u32> {
-        let (root, (pid, number)) = (self.state.process(self.state.root)?, open.holder);
+        let (root, ThreadFd { tid: pid, number }) = (self.state.process(self.state.root)?, open.holder);
         let is_copy = pid == root.pid
             && open.file_type == FileType::Fifo
             && !reads(open.flags)
@@ -524,7 +525,7 @@ impl StateRecorder {
             FileType::Fifo => open
                 .pipe(outsiders, all)
                 .inspect(|_| saved.extend([(open.identity, object)])),
-            FileType::Socket => match Socket::of(&open.file, open.holder.0) {
+            FileType::Socket => match Socket::of(&open.file, open.holder.tid) {
                 Some(socket) => return Ok(Kind::Socket(socket)),
                 None => match open.socket_pair(all) {
                     Some((mut pair, peer)) => {
@@ -555,7 +556,10 @@ impl StateRecorder {
 /// Returns a terminal's settings for a checkpoint, if the terminal is in non-canonical mode. Returns `None`
 /// if all saved processes are in the background, since the settings are then the shell's.
 fn terminal_modes(state: &State, open: &OpenFile) -> Option<TerminalModes> {
-    let (modes, holder) = (TerminalModes::of(&open.file).ok()?, state.process(open.holder.0)?);
+    let (modes, holder) = (
+        TerminalModes::of(&open.file).ok()?,
+        state.process(open.holder.tid)?,
+    );
     let mut session = state
         .processes
         .iter()

@@ -16,7 +16,7 @@ use afield_link::migration::MovedGuest;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::arch::Platform;
 use afield_linux::proc::FdInfo;
-use afield_linux::{Pid, pidfd};
+use afield_linux::{Pid, ThreadFd, pidfd};
 
 use self::descriptions::OpenFile;
 pub use self::files::Digests;
@@ -98,14 +98,17 @@ impl StateRecorder {
                 _ => None,
             };
             if let Some(original) = original {
-                descriptors.push((number, self.add_directory(original, (pid, number))?));
+                descriptors.push((
+                    number,
+                    self.add_directory(original, ThreadFd { tid: pid, number })?,
+                ));
                 guest.ties.retain(|tie| tie.number != number);
                 continue;
             }
 
             let target = match object {
                 Inherited::Handle { flags, offset, .. } | Inherited::File { flags, offset, .. } => {
-                    let mut open = OpenFile::new(resolve(&object)?, pid, number, flags)?;
+                    let mut open = OpenFile::new(resolve(&object)?, ThreadFd::new(pid, number), flags)?;
                     let fits = |(identity, lock): &mut ((u64, u64), Lock)| {
                         *identity == open.identity
                             && if lock.is_exclusive {

@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use std::os::fd::AsRawFd;
 
 use afield_home_sys::proc;
-use afield_linux::Pid;
 use afield_linux::proc::{AccessMode, Census, FileClass, Holders, Reference};
+use afield_linux::{Pid, ThreadFd};
 
 use super::descriptions::OpenFile;
 use crate::error::{Context, Error};
@@ -66,7 +66,7 @@ impl Outsiders {
         }
 
         let (own, class) = (
-            (Pid::current_thread(), open.file.as_raw_fd() as u32),
+            ThreadFd::new(Pid::current_thread(), open.file.as_raw_fd() as u32),
             FileClass::of(&open.link),
         );
         let is_same_inode = |other: &Reference| {

@@ -183,7 +183,7 @@ impl Loader<'_> {
         let mut result = Ok(());
         for node in &self.options.nodes {
             if let Err(error) = result {
-                notify(&format!("{error}; trying {} instead", node.1));
+                notify(&format!("{error}; trying {} instead", node.name));
             }
             let request = RestoreRequest {
                 file: self.options.file.clone().into(),

@@ -33,7 +33,7 @@ use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Forked};
 use afield_home_sys::signals;
 use afield_image::Credentials;
 use afield_proto::checkpoint::Schedule;
-use afield_proto::place::Place;
+use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
 
@@ -58,7 +58,7 @@ pub struct Options {
     /// The absolute path of the checkpoint file.
     pub file: PathBuf,
     /// The nodes to try in turn, with their names. If empty, the processes are restored at home.
-    pub nodes: Vec<(Place, String)>,
+    pub nodes: Vec<NamedNode>,
     /// Restore even if the CPU lacks features that the programs may use, or an `epoll` instance must be copied.
     pub force: bool,
     pub pids: Pids,

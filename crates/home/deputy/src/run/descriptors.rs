@@ -13,8 +13,8 @@ use afield_home_sys::{object, process};
 use afield_link::wire::{
     DESCRIPTORS_MAX, Descriptor, INHERITED_DIRECTORY, INHERITED_EPOLL, Inherited, InitialState,
 };
-use afield_linux::Pid;
 use afield_linux::proc::{self, Census, FdInfo, FileClass, Holders, Reference};
+use afield_linux::{Pid, ThreadFd};
 use rustix::event::PollFlags;
 use rustix::fs::{FileType, OFlags, SeekFrom, Stat};
 use rustix::io::FdFlags;
@@ -264,8 +264,9 @@ fn may_be_shared(number: u32) -> bool {
         Pid::new(std::os::unix::process::parent_id()),
     );
     let link = proc::link(&format!("{own}/fd/{number}")).unwrap_or_default();
-    let is_same =
-        |theirs: &Reference| theirs.link == link && theirs.may_share((own, number), FileClass::File);
+    let is_same = |theirs: &Reference| {
+        theirs.link == link && theirs.may_share(ThreadFd::new(own, number), FileClass::File)
+    };
     Census::of([(parent, parent)]).find(is_same, |_| true) != Holders::None
         || Census::of_machine(|pid| pid != Pid::current()).find(is_same, |_| false) != Holders::None
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use afield_link::devices::{NAMES_MAX, Occupancy};
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::QueueStatus;
 use rustix::event::PollFlags;
 
@@ -31,9 +31,13 @@ impl Assignments {
     /// Starts the queued jobs whose requested devices, such as GPUs, are free on `node`. Jobs start in queue
     /// order and are removed from `waiting`. A job fails if none of its candidate nodes can provide the
     /// devices any longer.
-    pub(super) fn fill(&mut self, queue: &JobQueue, waiting: &mut Vec<Arc<Job>>, node: &(Place, String)) {
-        let place = &node.0;
-        let waits_here = |job: &&Arc<Job>| job.nodes.iter().any(|(other, _)| other == place);
+    pub(super) fn fill(&mut self, queue: &JobQueue, waiting: &mut Vec<Arc<Job>>, node: &NamedNode) {
+        let place = &node.place;
+        let waits_here = |job: &&Arc<Job>| {
+            job.nodes
+                .iter()
+                .any(|NamedNode { place: other, .. }| other == place)
+        };
         let jobs: Vec<Arc<Job>> = waiting.iter().filter(waits_here).cloned().collect();
         // A job queues again if another home has taken its device first.
         self.0.retain(|held| {
@@ -92,7 +96,7 @@ impl Assignments {
 fn record_refusal(queue: &JobQueue, job: &Arc<Job>, place: &Place, why: String) {
     let mut refusals = job.refusals.lock();
     refusals.insert(place.clone(), why);
-    let reason = |(place, name): &(Place, String)| Some((name.clone(), refusals.get(place)?.clone()));
+    let reason = |node: &NamedNode| Some((node.name.clone(), refusals.get(&node.place)?.clone()));
     let reasons: Option<Vec<_>> = job.nodes.iter().map(reason).collect();
     drop(refusals);
     if let Some(reasons) = reasons

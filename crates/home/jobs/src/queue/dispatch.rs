@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
 use afield_linux::machine::CpuTimes;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::machine::Machine;
@@ -46,11 +46,12 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
         machines.retain(Machine::has_jobs);
         let ticket = queue.next_ticket.load(Ordering::SeqCst);
         let wanting = machines.iter().filter(|machine| machine.has_continued_jobs());
-        let mut wanted: HashMap<Place, String> = wanting.filter_map(|machine| machine.node.clone()).collect();
+        let continued = wanting.filter_map(|machine| machine.node.clone());
+        let mut wanted: HashMap<Place, String> = continued.map(|node| (node.place, node.name)).collect();
         let mut environment = Vec::new();
         let mut lists = HashSet::new();
         for job in queue.waiting().filter(|job| lists.insert(job.nodes.as_ptr())) {
-            for (place, name) in job.nodes.iter() {
+            for NamedNode { place, name } in job.nodes.iter() {
                 if !wanted.contains_key(place) {
                     wanted.insert(place.clone(), name.clone());
                     environment.clone_from(&job.request.environment);
@@ -68,12 +69,18 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
         let (mut open, mut closed) = (Vec::new(), queue.closed.lock().clone());
         closed.retain(|place, _| wanted.contains_key(place));
 
-        for ((place, name), load) in nodes.into_iter().zip(loads) {
+        for (NamedNode { place, name }, load) in nodes.into_iter().zip(loads) {
             let known = machines
                 .iter()
                 .position(|machine| machine.place() == Some(&place));
             let index = known.unwrap_or_else(|| {
-                machines.push(Machine::new(queue, Some((place.clone(), name.clone()))));
+                machines.push(Machine::new(
+                    queue,
+                    Some(NamedNode {
+                        place: place.clone(),
+                        name: name.clone(),
+                    }),
+                ));
                 machines.len() - 1
             });
             closed.remove(&place);

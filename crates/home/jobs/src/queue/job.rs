@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use afield_linux::{Pid, pidfd};
 use afield_proto::channel;
 use afield_proto::messages::Answer;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::{Position, QueueRequest, QueueStatus};
 use afield_sched::QueueKind;
 use afield_sync::Mutex;
@@ -25,7 +25,7 @@ pub(super) struct Job {
     pub(super) request: QueueRequest,
     /// The address and name of each node on which the job may run. `request.nodes` is empty, because its
     /// contents were moved here.
-    pub(super) nodes: Arc<[(Place, String)]>,
+    pub(super) nodes: Arc<[NamedNode]>,
     pub(super) since: SystemTime,
     pub(super) priority: AtomicI32,
     /// The job's sequence number, assigned each time it enters the queue.
@@ -46,12 +46,7 @@ struct Client {
 }
 
 impl Job {
-    pub(super) fn new(
-        pid: Pid,
-        request: QueueRequest,
-        nodes: Arc<[(Place, String)]>,
-        socket: UnixStream,
-    ) -> Self {
+    pub(super) fn new(pid: Pid, request: QueueRequest, nodes: Arc<[NamedNode]>, socket: UnixStream) -> Self {
         Self {
             pid,
             priority: AtomicI32::new(request.priority),
@@ -75,12 +70,12 @@ impl Job {
             (Some(None), _) | (None, []) => Some("home"),
             (Some(Some(started)), nodes) => nodes
                 .iter()
-                .find(|(place, _)| place == started)
-                .map(|(_, name)| &**name),
+                .find(|node| &node.place == started)
+                .map(|node| &*node.name),
             (None, _) if self.request.may_run_at_home => None,
-            (None, [(_, name)]) => Some(name),
-            (None, [(first, name), others @ ..]) => {
-                let is_instance = |(place, _): &(Place, String)| place.instance(1) == *first;
+            (None, [NamedNode { name, .. }]) => Some(name),
+            (None, [NamedNode { place: first, name }, others @ ..]) => {
+                let is_instance = |node: &NamedNode| node.place.instance(1) == *first;
                 name.strip_suffix(".1").filter(|_| others.iter().all(is_instance))
             }
         }
@@ -108,7 +103,10 @@ impl Job {
             // Such a job does not compete for CPUs.
             _ if !self.request.devices.is_empty() => false,
             (Some(machine), _) => machine.as_ref() == place,
-            (None, Some(place)) => self.nodes.iter().any(|(other, _)| other == place),
+            (None, Some(place)) => self
+                .nodes
+                .iter()
+                .any(|NamedNode { place: other, .. }| other == place),
             (None, None) => self.request.may_run_at_home || self.nodes.is_empty(),
         }
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use afield_home_sys::proc;
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::QueueStatus;
 use rustix::event::PollFlags;
 
@@ -93,12 +93,12 @@ impl Run {
 pub(super) struct Machine<'a> {
     queue: &'a JobQueue,
     /// This machine's address and name if it is a node, or `None` if it is home.
-    pub(super) node: Option<(Place, String)>,
+    pub(super) node: Option<NamedNode>,
     runs: Vec<Run>,
 }
 
 impl<'a> Machine<'a> {
-    pub(super) fn new(queue: &'a JobQueue, node: Option<(Place, String)>) -> Self {
+    pub(super) fn new(queue: &'a JobQueue, node: Option<NamedNode>) -> Self {
         Self {
             queue,
             node,
@@ -107,7 +107,7 @@ impl<'a> Machine<'a> {
     }
 
     pub(super) fn place(&self) -> Option<&Place> {
-        self.node.as_ref().map(|(place, _)| place)
+        self.node.as_ref().map(|node| &node.place)
     }
 
     pub(super) fn has_jobs(&self) -> bool {

@@ -25,7 +25,7 @@ use std::time::UNIX_EPOCH;
 use afield_home_sys::thread::spawn;
 use afield_home_sys::{daemon, process};
 use afield_linux::Pid;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_sched::{QueueKind, RunQueues};
 use afield_sync::{Mutex, rank};
@@ -82,7 +82,7 @@ pub struct JobQueue {
     closed: Mutex<HashMap<Place, String>>,
     /// The list of candidate nodes of the most recently submitted job. If the next job names the same nodes,
     /// it shares this list to save memory.
-    latest_nodes: Mutex<Arc<[(Place, String)]>, rank::JobQueue>,
+    latest_nodes: Mutex<Arc<[NamedNode]>, rank::JobQueue>,
 }
 
 impl JobQueue {
@@ -209,7 +209,7 @@ impl JobQueue {
                 let reasons = job
                     .nodes
                     .iter()
-                    .map(|(place, _)| closed.get(place).map(String::as_str));
+                    .map(|node| closed.get(&node.place).map(String::as_str));
                 let reasons: Option<Vec<&str>> = reasons.collect();
                 let trouble = reasons
                     .filter(|_| !job.may_run_on(None))

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 
 /// Maximum number of busy nodes asked for their load in one scheduling pass. A node counts as busy if its
 /// last report showed no free CPU.
@@ -34,7 +34,7 @@ impl FullNodes {
         &mut self,
         wanted: &HashMap<Place, String>,
         running: impl Fn(&Place) -> Option<usize>,
-    ) -> Vec<(Place, String)> {
+    ) -> Vec<NamedNode> {
         self.nodes
             .retain(|place, (_, before)| wanted.contains_key(place) && running(place) == Some(*before));
         let mut by_age: Vec<_> = self.nodes.drain().collect();
@@ -43,7 +43,11 @@ impl FullNodes {
         let due = wanted
             .iter()
             .filter(|(place, _)| !self.nodes.contains_key(*place));
-        due.map(|(place, name)| (place.clone(), name.clone())).collect()
+        due.map(|(place, name)| NamedNode {
+            place: place.clone(),
+            name: name.clone(),
+        })
+        .collect()
     }
 }
 
@@ -61,8 +65,10 @@ mod tests {
         let mut full = FullNodes::default();
         let mut round = |freed: Option<&Place>| -> Vec<Place> {
             let asked = full.select(&wanted, |place| Some(usize::from(Some(place) != freed)));
-            asked.iter().for_each(|(place, _)| full.insert(place.clone(), 1));
-            asked.into_iter().map(|(place, _)| place).collect()
+            asked
+                .iter()
+                .for_each(|NamedNode { place, .. }| full.insert(place.clone(), 1));
+            asked.into_iter().map(|NamedNode { place, .. }| place).collect()
         };
         assert_eq!(round(None).len(), wanted.len());
         let asked: Vec<Place> = (0..10).flat_map(|_| round(None)).collect();

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agents::Management;
 use crate::client::Measured;
-use crate::place::Place;
+use crate::place::{NamedNode, Place};
 use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
@@ -46,7 +46,7 @@ pub enum Request {
     /// connection closes, and may send [log entries](crate::activity::LogEntry).
     Spread {
         /// The nodes to monitor, each with its user-visible name.
-        nodes: Vec<(Place, String)>,
+        nodes: Vec<NamedNode>,
         /// The job's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
         /// The sandbox for the job's processes at home, needed if the job uses untrusted nodes. The first
@@ -61,7 +61,7 @@ pub enum Request {
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
     Nodes {
         /// The nodes to query, each with its user-visible name.
-        nodes: Vec<(Place, String)>,
+        nodes: Vec<NamedNode>,
         /// The client's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
         /// Timeout after which a node is reported as unreachable.
@@ -71,7 +71,7 @@ pub enum Request {
     },
     /// List the devices, such as GPUs, that a connected node offers to jobs. The second field may name
     /// further device files by absolute path. Answered by [`Answer::Devices`].
-    Devices((Place, String), Vec<String>),
+    Devices(NamedNode, Vec<String>),
     /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
     Queue(Box<QueueRequest>),
     /// Modify a queued job and list the queue. Answered by [`Answer::Queue`].
@@ -122,15 +122,15 @@ pub enum Request {
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
     /// Measure this home's part of a connected node's cache. Answered by [`Answer::Cache`].
-    Cache((Place, String)),
+    Cache(NamedNode),
     /// Measure or clear what a connected node stores for this home. Answered by [`Answer::Stored`].
-    Storage((Place, String), afield_link::resources::StorageRequest),
+    Storage(NamedNode, afield_link::resources::StorageRequest),
     /// Ask the connected nodes how often each shortcut has answered. Answered by [`Answer::ShortcutHits`].
     ShortcutHits,
     /// List or remove this home's volumes on a connected node. Answered by [`Answer::Volumes`].
-    Volumes((Place, String), afield_link::resources::VolumeRequest),
+    Volumes(NamedNode, afield_link::resources::VolumeRequest),
     /// Fetch the writes that a connected node has kept. Answered by [`Answer::Leftovers`].
-    Recover((Place, String), Recovery),
+    Recover(NamedNode, Recovery),
 }
 
 /// Which undelivered writes to fetch from a node.
@@ -232,7 +232,7 @@ pub enum Answer {
     /// service names and queued messages that the agent holds.
     HoldsState(u32),
     /// The nodes that jobs are using, with their names, or the reason why the request failed.
-    InUse(Result<Vec<(Place, String)>, String>),
+    InUse(Result<Vec<NamedNode>, String>),
     /// The result of freezing or thawing a job.
     Frozen(Result<crate::freeze::Frozen, String>),
     /// The pids of job supervisors and of processes that have migrated home. A supervisor is the process that

@@ -22,6 +22,7 @@ use afield_confine::jail::{Broker, Jail, Leftovers};
 use afield_home_sys::process;
 use afield_linux::{Pid, ptrace, seccomp};
 use afield_proto::messages::RemoteUsage;
+use afield_proto::place::NamedNode;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
 use crate::Spread;
@@ -187,10 +188,10 @@ impl Supervisor {
         let jailed = spread.jail.is_some().then_some(child);
         let context = jailed.and_then(|child| ProcessContext::of(&child.to_string()).ok());
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let order = |node: &(afield_proto::place::Place, String)| {
+        let order = |node: &NamedNode| {
             let order = Dispatch::new(&spread, node, !pass);
             Ok(Node {
-                name: node.1.clone(),
+                name: node.name.clone(),
                 order: order.encode().map_err(io::Error::other)?,
                 warned: false,
             })
@@ -200,7 +201,7 @@ impl Supervisor {
             .iter()
             .map(order)
             .collect::<io::Result<Vec<Node>>>()?;
-        let names = spread.nodes.iter().map(|(_, name)| name.as_str());
+        let names = spread.nodes.iter().map(|NamedNode { name, .. }| name.as_str());
         let placing = Placer::new(names, spread.profiles.clone(), spread.pins.clone());
         let mut supervisor = Self {
             child,

@@ -24,6 +24,7 @@ use afield_linux::machine::Cpus;
 use afield_programs::Role;
 use afield_proto::activity::{GuestEvent, LogEntry, Traffic, location, outcome, program_name};
 use afield_proto::messages::Capacity;
+use afield_proto::place::NamedNode;
 use afield_proto::text::strip_os_error_codes;
 
 use crate::agent::AgentConnection;
@@ -96,7 +97,7 @@ pub struct Reporter {
 impl Reporter {
     pub fn new(spread: &Spread) -> Self {
         let options = spread.reporting.clone();
-        let names = spread.nodes.iter().map(|(_, name)| name.as_str());
+        let names = spread.nodes.iter().map(|NamedNode { name, .. }| name.as_str());
         let mut ledger = Ledger::new(names, options.timeline.is_some());
         ledger.machines[0].cpus = Cpus::now().whole();
         let has_line = matches!(options.verbosity, Verbosity::OnTerminal | Verbosity::Summary)

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
+use afield_guests::contained::addresses;
 use afield_guests::contained::{Channel, MemberCall};
 use afield_guests::sys::memory;
 use afield_link::wire::plain_error;
@@ -82,7 +83,7 @@ pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     }
 
     let address = routes::socket_address(&address)
-        .filter(|address| network::leads_home(*address, &init.connections.home_ports));
+        .filter(|address| addresses::leads_home(*address, &init.connections.home_ports));
     match (address, kind) {
         (Some(address), SocketType::DGRAM) => init
             .datagrams

@@ -11,6 +11,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_guests::contained::addresses;
 use afield_linux::Errno;
 use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags};
@@ -169,7 +170,7 @@ impl Datagrams {
         key @ (to, _): (SocketAddr, SocketAddr),
         datagram: &[u8],
     ) -> Result<(), Errno> {
-        let is_query = to.port() == names::DNS_PORT;
+        let is_query = to.port() == addresses::DNS_PORT;
         if let Some(answer) = names::answer(datagram, &self.host).filter(|_| is_query) {
             tables.send_back(key, &answer);
             return Ok(());

@@ -10,8 +10,6 @@ use std::io;
 
 use afield_linux::Pid;
 
-pub(super) const DNS_PORT: u16 = 53;
-
 const HEADER_BYTES: usize = 12;
 const SERVER_FAILURE: u8 = 2;
 /// The type `A` and the class `IN`.

@@ -7,28 +7,15 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
+use afield_guests::contained::addresses::SECOND_V6;
 use afield_linux::Errno;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
-
-use super::names::DNS_PORT;
 
 /// The index of the loopback interface.
 const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
 /// With `AI_ADDRCONFIG`, the resolver omits a family unless the machine has more than its usual loopback address. But Open MPI
 /// rejects loopback if there are two IPv4 addresses. So this one is the *peer* of the usual one, which only the resolver examines.
 const PEER_V4: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
-const SECOND_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-
-pub(super) fn is_own(address: IpAddr) -> bool {
-    let address = address.to_canonical();
-    address.is_loopback() || address.is_unspecified() || address == SECOND_V6
-}
-
-/// Returns whether a job's connection to `address` is made at home. Home's resolver may be on its loopback.
-pub fn leads_home(address: SocketAddr, home_ports: &[u16]) -> bool {
-    !is_own(address.ip()) || address.port() == DNS_PORT || home_ports.contains(&address.port())
-}
-
 /// Returns the address at which packets for `address` arrive.
 pub(super) fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(match address.ip().to_canonical() {

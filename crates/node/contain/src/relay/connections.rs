@@ -117,9 +117,10 @@ impl Task for Connector {
             .job
             .take()
             .or_else(|| self.init.as_ref()?.receive_with().ok()?.1.descriptor);
-        if let Some(sockets) = job.zip(self.home.take()) {
+        if let Some((job, home)) = job.zip(self.home.take()) {
             tasks.add(Pump::new(
-                sockets,
+                job,
+                home,
                 self.kind,
                 matches!(self.address, Address::Path(_)),
                 self.service.take(),

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use afield_contain::storage::Storage;
 use afield_context::Context;
 use afield_context::threads::start;
-use afield_guests::Guests;
 use afield_guests::contained::MountScope;
 use afield_guests::sys::signals;
+use afield_guests::{GuestThread, Guests};
 use afield_link::wire::presentable;
 use afield_linux::{Pid, machine, proc};
 use afield_sched::memory::reserve_bytes;
@@ -285,10 +285,15 @@ pub fn used_at_most(guests: &Guests) -> u64 {
 fn measure(guests: &Guests, bytes_of: fn(Pid, &MemoryFiles) -> u64) -> Vec<Usage> {
     // All files come first, since one guest can map another's.
     let mut files = MemoryFiles::default();
-    let counted = Vec::from_iter(guests.leaders().into_iter().map(|(pid, leader)| {
-        let processes = guests.processes_of(pid);
-        (pid, leader, files.count(guests, pid, &processes), processes)
-    }));
+    let counted = Vec::from_iter(
+        guests
+            .leaders()
+            .into_iter()
+            .map(|GuestThread { pid, tid: leader }| {
+                let processes = guests.processes_of(pid);
+                (pid, leader, files.count(guests, pid, &processes), processes)
+            }),
+    );
 
     let mut usage = Vec::from_iter(
         counted

@@ -10,7 +10,7 @@ use afield_fuse_server::programs;
 use afield_guests::SigchldDisposition;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_guests::sys::credentials;
-use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode};
 use afield_image::{Clocks, Image, MappedFile};
 use afield_intercept::Calls;
 use afield_link::migration::{MovedGuest, Refusal};
@@ -265,7 +265,7 @@ pub(super) fn note_locks(context: &Context, tree: &Tree, pid: Pid, locked: &[u32
     };
     for number in locked {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).unwrap_or_default();
-        if let Some((_, node)) = fuse_inode(&path) {
+        if let Some(FuseInode { inode: node, .. }) = fuse_inode(&path) {
             tree.client().locks.add_inode(node);
         }
     }

@@ -19,8 +19,8 @@ use afield_intercept::sockets::promotion::{
     Promotions, SharedDescriptors, UnsharedObjects, acquire_guard, are_related, locked_file, promote_shared,
 };
 use afield_link::migration::{Refusal, Tie};
-use afield_linux::Pid;
 use afield_linux::proc::{self, Census, Doubt, FileClass, Holders, Reference};
+use afield_linux::{Pid, ThreadFd};
 use afield_proxies::Proxies;
 use afield_sync::mpsc::{RecvTimeoutError, channel};
 use afield_trace::{BlockedThread, Handle, InjectedCall, Order, Task};
@@ -47,7 +47,7 @@ pub(super) fn promote_descriptors(
         .process(pid)
         .is_some_and(|process| process.shares_descriptors)
     {
-        open_files::check_table(leader, calls.context.guests.leaders())?;
+        check_table(&calls.context, leader)?;
     }
     if find(
         &calls.context,
@@ -233,10 +233,10 @@ impl<'a> OtherGuests<'a> {
     fn census(&self) -> &Census {
         self.census.get_or_init(|| {
             let mut others = self.guest.context.guests.leaders();
-            others.retain(|(pid, _)| *pid != self.pid);
+            others.retain(|leader| leader.pid != self.pid);
             // A census reports only the first receiver.
-            others.sort_by_cached_key(|(pid, _)| !are_related(self.guest.context, self.pid, *pid));
-            Census::of(others)
+            others.sort_by_cached_key(|leader| !are_related(self.guest.context, self.pid, leader.pid));
+            Census::of(others.into_iter().map(|leader| (leader.pid, leader.tid)))
         })
     }
 
@@ -249,7 +249,10 @@ impl<'a> OtherGuests<'a> {
 
     pub(super) fn tie(&self, number: u32, class: FileClass) -> Option<Tie> {
         open_files::tie(
-            (self.guest.leader, number),
+            ThreadFd {
+                tid: self.guest.leader,
+                number,
+            },
             class,
             &self.census().references,
             self.doubt(),
@@ -259,7 +262,7 @@ impl<'a> OtherGuests<'a> {
     /// Searches for the object behind the moving guest's descriptor `number`. The peer of a socket counts too.
     pub(super) fn holders(&self, number: u32, class: FileClass) -> Holders<'_> {
         let (UnsharedObjects { leader, .. }, census) = (self.guest, self.census());
-        let shares = |other: &Reference| other.may_share((leader, number), class);
+        let shares = |other: &Reference| other.may_share(ThreadFd::new(leader, number), class);
 
         let holders = match class {
             FileClass::Socket(inode) => {
@@ -341,4 +344,10 @@ pub(super) fn descriptors_of(leader: Pid) -> std::io::Result<impl Iterator<Item 
 pub(super) fn inode_of(tree: &Tree, leader: Pid, number: u32) -> Option<u64> {
     tree.inode_of(leader, &format!("fd/{number}"))
         .filter(|inode| inode & RESERVED_BITS == 0)
+}
+
+/// Fails if the guest of `leader` shares its descriptor table with another guest, or has several.
+pub(super) fn check_table(context: &Context, leader: Pid) -> Result<(), Refusal> {
+    let others = context.guests.leaders().into_iter();
+    open_files::check_table(leader, others.map(|other| (other.pid, other.tid)))
 }

@@ -58,7 +58,7 @@ pub(super) fn depart(
         }
     };
     let (mut pages, image, given, guest) = match leave(moves, pid, &mut precopy) {
-        Ok((guest, pages, image)) => {
+        Ok(Captured { guest, pages, image }) => {
             let given: Vec<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
             reply(answer, &Ok(guest.clone()));
             (pages, image, given, guest)
@@ -236,12 +236,15 @@ impl DepartingGuest {
     }
 }
 
+/// A guest that has been stopped for its departure.
+struct Captured {
+    guest: MovedGuest,
+    pages: Pages,
+    image: Image,
+}
+
 /// Stops a guest and captures its state.
-fn leave(
-    moves: &Moves,
-    pid: Pid,
-    precopy: &mut Option<Tracking>,
-) -> Result<(MovedGuest, Pages, Image), Refusal> {
+fn leave(moves: &Moves, pid: Pid, precopy: &mut Option<Tracking>) -> Result<Captured, Refusal> {
     let supervisor = &moves.supervisor;
     let guest = DepartingGuest::from_registry(&supervisor.context, &supervisor.tree, pid)?;
     let leader = guest.leader;
@@ -287,7 +290,11 @@ fn leave(
         .sharers
         .extend(sharing::is_involved(&supervisor.context, GuestThread { tid: leader, pid }).then_some(pid));
     drop(turn);
-    Ok((described, pages, image))
+    Ok(Captured {
+        guest: described,
+        pages,
+        image,
+    })
 }
 
 /// Waits until every thread of a guest is stopped or blocked in a call at home.

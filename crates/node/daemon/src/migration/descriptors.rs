@@ -15,17 +15,17 @@ use afield_fuse_device::{HANDLE, HIDDEN, PROC, SPECIAL};
 use afield_fuse_server::FuseServer;
 use afield_guests::GuestThread;
 use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up, try_look_up};
-use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode};
 use afield_image::{Binding, Image};
 use afield_intercept::installer::Installer;
 use afield_intercept::sockets::promotion::{UnsharedObjects, locked_file, outgoing_handle};
 use afield_link::migration::{Refusal, Tie};
 use afield_link::wire::{Descriptor, Inherited, has_directory_mark};
-use afield_linux::Pid;
 use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::{self, FileClass};
+use afield_linux::{Pid, ThreadFd};
 use afield_proxies::Proxies;
 use afield_tree::Tree;
 
@@ -52,7 +52,10 @@ struct LocalDescriptor {
 pub fn with_offsets_at_home(tree: &Tree, proxies: &Proxies, leader: Pid) -> std::io::Result<Vec<Descriptor>> {
     let open = descriptors_of(leader)?.filter_map(|(number, _)| {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
-        let (mount_id, node) = fuse_inode(&path)?;
+        let FuseInode {
+            mount: mount_id,
+            inode: node,
+        } = fuse_inode(&path)?;
         let is_object = tree.mounts.is_mount(mount_id) && node & (HANDLE | SPECIAL) != 0;
         let handle = proxies.object_of(node).filter(|_| is_object)?;
         let object = proxies.handles().export(handle, &look_up(leader, number)?)?;
@@ -71,7 +74,7 @@ pub fn describe_table(
     GuestThread { tid: leader, pid }: GuestThread,
     image: &mut Image,
 ) -> Result<Table, Refusal> {
-    open_files::check_table(leader, context.guests.leaders())?;
+    super::common::check_table(context, leader)?;
     proxies.settle_process(pid);
 
     let mut numbers = proc::descriptors(leader)?;
@@ -95,7 +98,7 @@ pub fn describe_table(
         let Some(file) = try_look_up(leader, number)? else {
             continue;
         };
-        let same = |other: u32| same_open_file((leader, other), (leader, number));
+        let same = |other: u32| same_open_file(ThreadFd::new(leader, other), ThreadFd::new(leader, number));
         let place = format!("/proc/{leader}/fd/{number}");
         let link = match std::fs::read_link(&place) {
             // A file at home is identified by its inode, however long its path.
@@ -109,10 +112,20 @@ pub fn describe_table(
             .ok()
             .and_then(|path| fuse_inode(&path));
         let object = match node {
-            Some((mount_id, node)) if tree.mounts.is_mount(mount_id) => match node {
+            Some(FuseInode {
+                mount: mount_id,
+                inode: node,
+            }) if tree.mounts.is_mount(mount_id) => match node {
                 _ if node & (HANDLE | SPECIAL) != 0 => {
                     let handle = proxies.object_of(node).map(|handle| {
-                        outgoing_handle(tree, proxies, installer, (pid, number), handle, &file)
+                        outgoing_handle(
+                            tree,
+                            proxies,
+                            installer,
+                            ThreadFd::new(pid, number),
+                            handle,
+                            &file,
+                        )
                     });
                     let handle = handle.transpose().map_err(std::io::Error::from)?;
                     if handle.is_some_and(|handle| proxies.holds_key(handle)) {
@@ -255,8 +268,14 @@ impl Table {
             image.bindings.extend(own.signals(guest, pid, file.flags as u32)?);
             if own.class == FileClass::Epoll {
                 let mut tie = others.tie(own.number, own.class);
-                let watched =
-                    open_files::epoll_registrations((guest.leader, own.number), tie.as_mut(), &signalfds)?;
+                let watched = open_files::epoll_registrations(
+                    ThreadFd {
+                        tid: guest.leader,
+                        number: own.number,
+                    },
+                    tie.as_mut(),
+                    &signalfds,
+                )?;
                 self.ties.extend(tie);
                 image.bind_signal_watches(own.number, &watched, &signalfds);
                 let flags = file.flags as u32;

@@ -25,7 +25,9 @@ use std::sync::Arc;
 use afield_context::threads::start;
 use afield_fuse_server::FuseServer;
 use afield_intercept::SupervisorState;
-use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal, SwapStep};
+use afield_link::migration::{
+    CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, PrecopyStart, Refusal, SwapStep,
+};
 use afield_link::page_cache::{Chunk, PageStore};
 use afield_link::sharing::SharedDescriptors;
 use afield_linux::Pid;
@@ -270,7 +272,7 @@ impl Moves {
 
     /// Starts migrating guest `pid` off this node by copying its memory while it still runs. Called by the
     /// thread that reads frames from home.
-    pub fn precopy(self: &Arc<Self>, pid: Pid, answer: Answer<Result<(MovedGuest, u64), Refusal>>) {
+    pub fn precopy(self: &Arc<Self>, pid: Pid, answer: Answer<Result<PrecopyStart, Refusal>>) {
         self.begin(pid, answer, move |moves, steps, answer| {
             precopy::send(moves, pid, &steps, answer);
         });

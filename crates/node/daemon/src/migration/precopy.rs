@@ -7,7 +7,7 @@ use std::time::Instant;
 use afield_guests::GuestThread;
 use afield_image::{Image, SleepSamples, Throttle, Tracking};
 use afield_intercept::sockets::promotion::acquire_guard;
-use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::migration::{PrecopyStart, Refusal};
 use afield_linux::Pid;
 use afield_rpc::Answer;
 use afield_sync::mpsc::Receiver;
@@ -22,12 +22,12 @@ pub(super) fn send(
     moves: &Moves,
     pid: Pid,
     steps: &Receiver<Step>,
-    answer: Answer<Result<(MovedGuest, u64), Refusal>>,
+    answer: Answer<Result<PrecopyStart, Refusal>>,
 ) {
     afield_linux::process::keep_freed_memory();
     let mut tracking = match begin(moves, pid) {
-        Ok((guest, still_ns, tracking)) => {
-            reply(answer, &Ok((guest, still_ns)));
+        Ok((described, tracking)) => {
+            reply(answer, &Ok(described));
             tracking
         }
         Err(refusal) => return reply(answer, &Err(refusal)),
@@ -106,9 +106,8 @@ fn start_throttle(moves: &Moves, pid: Pid, tracking: &Tracking) -> Throttle {
     })
 }
 
-/// Briefly stops a guest to checkpoint it and start tracking its dirty pages. Returns the guest's state, the
-/// time for which it was stopped in nanoseconds, and the dirty-page tracker.
-fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal> {
+/// Briefly stops a guest to checkpoint it and start tracking its dirty pages.
+fn begin(moves: &Moves, pid: Pid) -> Result<(PrecopyStart, Tracking), Refusal> {
     let supervisor = &moves.supervisor;
     let guest = DepartingGuest::from_registry(&supervisor.context, &supervisor.tree, pid)?;
     common::promote_descriptors(
@@ -124,7 +123,7 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
             .tracer
             .run(move |tracer| (tracer.migrations.track(pid, &image), image))
     };
-    let (tracked, still_ns) = while_stopped(moves, pid, track)?;
+    let (tracked, pause_ns) = while_stopped(moves, pid, track)?;
     let (tracking, image) = tracked?;
     let tracking = tracking?;
     if image.files.iter().any(|file| file.memory)
@@ -144,11 +143,8 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
         descriptors: descriptors::with_offsets_at_home(&supervisor.tree, &supervisor.proxies, guest.leader)?,
         ..Table::default()
     };
-    Ok((
-        guest.describe(&supervisor.proxies, &image, open)?,
-        still_ns,
-        tracking,
-    ))
+    let guest = guest.describe(&supervisor.proxies, &image, open)?;
+    Ok((PrecopyStart { guest, pause_ns }, tracking))
 }
 
 /// Stops a guest, passes its checkpoint image to `work`, and resumes the guest. Returns the result of `work`

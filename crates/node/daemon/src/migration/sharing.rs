@@ -38,9 +38,9 @@ fn processes(guests: &Guests) -> Vec<Process> {
     let leaders = guests
         .leaders()
         .into_iter()
-        .filter(|(pid, _)| takes_part(guests, *pid));
+        .filter(|leader| takes_part(guests, leader.pid));
     leaders
-        .map(|(pid, tid)| Process {
+        .map(|GuestThread { pid, tid }| Process {
             pid,
             tid,
             may_join: true,
@@ -83,8 +83,8 @@ pub(super) fn check_address_space(
     let others = guests
         .leaders()
         .into_iter()
-        .filter(|(other, _)| takes_part(guests, pid) && takes_part(guests, *other));
-    afield_sharing::check_address_space(leader, others)
+        .filter(|leader| takes_part(guests, pid) && takes_part(guests, leader.pid));
+    afield_sharing::check_address_space(leader, others.map(|other| (other.pid, other.tid)))
 }
 
 /// Returns true if a departing guest may share memory with other guests. The target node then needs a

@@ -13,7 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use afield_fuse_server::mount_points::PLACE_PREFIX;
-use afield_guests::sys::inodes::fuse_inode_of;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode_of};
 use afield_guests::sys::process;
 use afield_link::wire::{FILE_SYSTEMS_MAX, Hello, MOUNT_POINTS_MAX, MountPoint};
 use afield_linux::Pid;
@@ -208,7 +208,7 @@ fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Resul
     if device(&inspect(system)?) == device(&found) {
         return Ok(());
     }
-    let (_, node) = fuse_inode_of(target.as_fd()).ok_or_else(unexpected)?;
+    let FuseInode { inode: node, .. } = fuse_inode_of(target.as_fd()).ok_or_else(unexpected)?;
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let source = rustix::fs::openat(system, format!("{PLACE_PREFIX}{node}"), flags, Mode::empty())?;
     move_onto(source.as_fd(), target.as_fd())

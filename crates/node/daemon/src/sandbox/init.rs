@@ -14,9 +14,9 @@ use afield_image::Clocks;
 use afield_intercept::installer::Helper;
 use afield_intercept::{queue_access, segments};
 use afield_link::wire::{Hello, SpawnError};
-use afield_linux::clone;
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
+use afield_linux::{UserIds, clone};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{WaitId, WaitIdOptions};
 
@@ -176,7 +176,10 @@ fn run_init(
     become_home_user(hello, ids, loan.has_groups())?;
     mounts::prepare(
         devices.iter().map(|device| &device.mounted),
-        (hello.uid, hello.gid),
+        UserIds {
+            uid: hello.uid,
+            gid: hello.gid,
+        },
     )?;
     for Device { serving, mounted } in devices {
         namespaces::join_connection(serving.as_fd(), mounted.as_fd()).step("FUSE_DEV_IOC_CLONE")?;

@@ -15,6 +15,7 @@ use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::namespaces::{mount, pivot_here};
 use afield_intercept::NODE_DIRECTORIES;
 use afield_link::wire::{Hello, MountPoint};
+use afield_linux::UserIds;
 use afield_linux::proc::mountinfo;
 use afield_tree::mounts::MountIds;
 use rustix::fs::{CWD, Mode, OFlags};
@@ -114,7 +115,7 @@ fn directory(connection: usize) -> String {
 /// yet, because the FUSE server does not yet have the descriptors to serve them.
 pub(super) fn prepare<'a>(
     devices: impl Iterator<Item = &'a OwnedFd>,
-    (uid, gid): (u32, u32),
+    UserIds { uid, gid }: UserIds,
 ) -> Result<(), SandboxError> {
     let private = libc::MS_REC | libc::MS_PRIVATE;
     mount(c"", c"/", c"", private, c"").step("make mounts private")?;

@@ -76,7 +76,7 @@ impl LimitFiles {
                 .guests
                 .leaders()
                 .into_iter()
-                .map(|(_, leader)| resident_bytes(leader));
+                .map(|leader| resident_bytes(leader.tid));
             Memory {
                 limit_bytes,
                 used_bytes: limit_bytes.min(resident.sum()),

@@ -323,7 +323,7 @@ fn is_executed(server: &FuseServer, inode: u64) -> bool {
         .guests
         .leaders()
         .into_iter()
-        .flat_map(|(pid, _)| server.context.guests.processes_of(pid));
+        .flat_map(|leader| server.context.guests.processes_of(leader.pid));
     leaders.any(|thread| server.tree.inode_of(thread, "exe") == Some(inode))
 }
 

@@ -448,8 +448,7 @@ impl Proc {
                     && let Some(GuestThread { tid, .. }) = server.context.guests.find_inner(header.pid)
                     && let Some(path) = path_not_followed(tid, name < LINKS)
                 {
-                    let request = (request.opcode, request.header, request.bytes.to_vec());
-                    look_up_unfollowed(server, request, link.inode(), NODE_ENTRIES[name], tid, path);
+                    look_up_unfollowed(server, &request, link.inode(), NODE_ENTRIES[name], tid, path);
                     return Ok(Outcome::Later);
                 }
                 if let Link::Name(name, _) = link
@@ -547,12 +546,13 @@ fn open_unfollowed(server: &FuseServer, reply: Vec<u8>, name: &'static str, tid:
 /// type.
 fn look_up_unfollowed(
     server: &Arc<FuseServer>,
-    (opcode, header, mut bytes): (Opcode, RequestHeader, Vec<u8>),
+    request: &Request<'_>,
     inode: u64,
     name: &'static str,
     tid: Pid,
     path: u64,
 ) {
+    let (opcode, header, mut bytes) = (request.opcode, request.header, request.bytes.to_vec());
     let own = Arc::clone(server);
     server.with_memory(Box::new(move |_| {
         let is_known = || name == "cwd" && own::reads_known_directory(&own, tid, inode);

@@ -3,6 +3,7 @@
 //! Such a job has one guest, its *relay*. The processes that run its programs are its *members*. They descend from the job's init, in
 //! a pid namespace of their own. Home takes each request of a member for one of the relay.
 
+pub mod addresses;
 mod channel;
 mod members;
 pub mod translator;

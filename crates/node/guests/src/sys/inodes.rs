@@ -16,18 +16,27 @@ struct Handle {
     words: [u32; 3],
 }
 
-/// Returns the mount ID and FUSE inode ID of `path`, following symlinks, or `None` if it is unreachable or
+/// A file on a FUSE mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FuseInode {
+    /// The ID of the mount.
+    pub mount: u64,
+    /// The ID that the FUSE server has given the file.
+    pub inode: u64,
+}
+
+/// Identifies the file at `path`, following symlinks, or returns `None` if it is unreachable or
 /// not on FUSE. Sends no request to the FUSE server.
-pub fn fuse_inode(path: &CStr) -> Option<(u64, u64)> {
+pub fn fuse_inode(path: &CStr) -> Option<FuseInode> {
     fuse_inode_at(libc::AT_FDCWD, path, libc::AT_SYMLINK_FOLLOW)
 }
 
-/// Returns the mount ID and FUSE inode ID of an open file, or `None` if it is not on FUSE.
-pub fn fuse_inode_of(file: BorrowedFd<'_>) -> Option<(u64, u64)> {
+/// Identifies an open file, or returns `None` if it is not on FUSE.
+pub fn fuse_inode_of(file: BorrowedFd<'_>) -> Option<FuseInode> {
     fuse_inode_at(file.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
 }
 
-fn fuse_inode_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)> {
+fn fuse_inode_at(directory: RawFd, path: &CStr, flags: i32) -> Option<FuseInode> {
     let mut handle = Handle {
         bytes: size_of::<[u32; 3]>() as u32,
         ..Handle::default()
@@ -45,8 +54,11 @@ fn fuse_inode_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)
         )
     };
     let is_fuse = outcome == 0 && handle.kind == FUSE_KIND && handle.bytes as usize == size_of::<[u32; 3]>();
-    let node = u64::from(handle.words[0]) << 32 | u64::from(handle.words[1]);
-    is_fuse.then_some((u64::from(mount.unsigned_abs()), node))
+    let inode = u64::from(handle.words[0]) << 32 | u64::from(handle.words[1]);
+    is_fuse.then_some(FuseInode {
+        mount: u64::from(mount.unsigned_abs()),
+        inode,
+    })
 }
 
 /// Records, in its offset and with the FUSE server, that `directory` stands for a deputy's `handle`.

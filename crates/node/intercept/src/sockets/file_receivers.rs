@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use afield_abi::syscalls::nr;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::look_up;
 use afield_linux::proc::{self, Call, Census, Holders, call_now};
 use afield_linux::{Limit, Pid};
@@ -59,7 +60,7 @@ impl FileReceivers {
                 Census::without_links(tid).find(|open| is_end(tid, open.number), |_| false) != Holders::None
             }
         };
-        for (_, leader) in calls.context.guests.leaders() {
+        for GuestThread { tid: leader, .. } in calls.context.guests.leaders() {
             if let Some(tid) = proc::empty_if_gone(proc::threads(leader))?
                 .into_iter()
                 .find(may_receive)

@@ -235,7 +235,7 @@ fn receive_buffered(
         return Read::Forward;
     }
     let give = |bytes: &[u8]| put_plain(tid, layout, bytes);
-    proxies.read_stream((handle, pid), layout.total, read_options(flags), give)
+    proxies.read_stream(handle, pid, layout.total, read_options(flags), give)
 }
 
 fn read_options(flags: u32) -> streams::ReadOptions {

@@ -18,12 +18,13 @@ impl Proxies {
     /// the node. Passes the bytes to `give`, and consumes them only if `give` succeeds.
     pub fn read_stream(
         &self,
-        who: (u64, Pid),
+        handle: u64,
+        pid: Pid,
         size: usize,
         how: ReadOptions,
         give: impl FnOnce(&[u8]) -> Result<(), Errno>,
     ) -> Read {
-        self.handles.streams.read(self, who, size, how, give)
+        self.handles.streams.read(self, handle, pid, size, how, give)
     }
 
     /// Writes to a socket, pipe or inherited file at home without waiting for a reply. Returns false if
@@ -31,8 +32,8 @@ impl Proxies {
     ///
     /// # Errors
     /// Returns the connection's pending error, which is reported only once.
-    pub fn write_stream(&self, who: (u64, Pid), data: &[u8]) -> Result<bool, Errno> {
-        self.handles.streams.write(self, who, data)
+    pub fn write_stream(&self, handle: u64, pid: Pid, data: &[u8]) -> Result<bool, Errno> {
+        self.handles.streams.write(self, handle, pid, data)
     }
 
     /// Forwards a guest's operation on a socket or pipe to home, by calling `send`. `id` identifies the

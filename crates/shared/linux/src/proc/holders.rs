@@ -13,7 +13,7 @@ use std::collections::HashSet;
 use std::io;
 
 use super::{FdInfo, FileClass, Maps, MapsEntry, empty_if_gone};
-use crate::{Errno, Pid, kcmp};
+use crate::{Errno, Pid, ThreadFd, kcmp};
 
 /// What a descriptor is open for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,10 +51,10 @@ impl Reference {
 
     /// Returns whether this may refer to the same object as the descriptor `own` of `class`. For a pipe, either end counts. Files
     /// are compared by their open file descriptions.
-    pub fn may_share(&self, own: (Pid, u32), class: FileClass) -> bool {
+    pub fn may_share(&self, own: ThreadFd, class: FileClass) -> bool {
         self.class == class
             && (class.is_pipe_or_socket()
-                || kcmp::shares_open_file(own, (self.tid, self.number)) != Some(false))
+                || kcmp::shares_open_file(own, ThreadFd::new(self.tid, self.number)) != Some(false))
     }
 }
 

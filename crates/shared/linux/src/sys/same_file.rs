@@ -9,7 +9,7 @@ use rustix::fs::{fcntl_getfl, fstat};
 use rustix::io::{DupFlags, Errno, dup3, fcntl_dupfd_cloexec};
 
 use super::kcmp;
-use crate::Pid;
+use crate::{Pid, ThreadFd};
 
 /// No method has given an answer.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,10 @@ pub fn compare(one: BorrowedFd<'_>, other: BorrowedFd<'_>) -> Result<bool, Unkno
 fn by_kcmp(one: BorrowedFd<'_>, other: BorrowedFd<'_>) -> Option<bool> {
     // The main thread may have another descriptor table.
     let tid = Pid::from_raw(rustix::thread::gettid().as_raw_pid());
-    kcmp::shares_open_file((tid, one.as_raw_fd() as u32), (tid, other.as_raw_fd() as u32))
+    kcmp::shares_open_file(
+        ThreadFd::new(tid, one.as_raw_fd() as u32),
+        ThreadFd::new(tid, other.as_raw_fd() as u32),
+    )
 }
 
 /// Needs Linux 6.10.

@@ -20,6 +20,7 @@ use afield_link::wire::{self, DESCRIPTORS_MAX, Inherited};
 use afield_linux::Pid;
 use afield_proto::channel::Incoming;
 use afield_proto::checkpoint::{NewDeputy, RestoreRequest};
+use afield_proto::place::NamedNode;
 use afield_view::View;
 
 use crate::migration::driver::{Described, Driver, Failure, Sharers, Sink, Snapshot, Source, Tracked};
@@ -43,7 +44,7 @@ pub(super) fn restore(
     client: &UnixStream,
     watcher: &mut Watcher<'_>,
 ) -> Result<(), Refusal> {
-    let (place, name) = &request.node;
+    let NamedNode { place, name } = &request.node;
     if !migrator
         .connections
         .view_on(place, &View::default(), &request.environment, || None)

@@ -14,7 +14,7 @@ use afield_abi::state::descriptors::REMOVED_DIRECTORY;
 use afield_descriptors::open_files::refuse;
 use afield_file_service::files::Offer;
 use afield_image::Image;
-use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::migration::{MovedGuest, PrecopyStart, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Usage};
 use afield_linux::Pid;
 
@@ -224,7 +224,8 @@ impl Source for Guests<'_> {
             return Err("it is frozen to disk".into());
         }
         self.tracked = Some(pid);
-        let (guest, pause_ns) = flatten_refusal(source.link.name(), source.link.node().precopy(pid))?;
+        let PrecopyStart { guest, pause_ns } =
+            flatten_refusal(source.link.name(), source.link.node().precopy(pid))?;
         flatten_reply(source.link.name(), source.link.node().round(pid))?;
         Ok(Tracked {
             snapshot: self.snapshot(&deputy, guest)?,

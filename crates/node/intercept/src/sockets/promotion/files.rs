@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::wire::{HandleOp, Variant};
-use afield_linux::{Errno, Pid};
+use afield_linux::{Errno, Pid, ThreadFd};
 use afield_proxies::ObjectKind;
 use afield_proxies::{Operation, Proxies};
 use afield_trace::{Handle, Order, Task, Watch};
 use afield_tree::Tree;
 
 use super::survey::{DescriptorRef, Object};
-use super::{OnPromoted, Promotion, Promotions, Refusal, ask, enter};
+use super::{OnPromoted, Passed, Promotion, Promotions, Refusal, ask, enter};
 use crate::Calls;
 use crate::forwarded::{Call, Reply};
 use crate::installer::Installer;
@@ -66,7 +66,7 @@ pub fn own_handle(
     tree: &Tree,
     proxies: &Proxies,
     installer: &Installer,
-    (pid, number): (Pid, u32),
+    ThreadFd { tid: pid, number }: ThreadFd,
     handle: u64,
     file: &Descriptor,
 ) -> Result<u64, Errno> {
@@ -86,11 +86,11 @@ pub fn outgoing_handle(
     tree: &Tree,
     proxies: &Proxies,
     installer: &Installer,
-    (pid, number): (Pid, u32),
+    ThreadFd { tid: pid, number }: ThreadFd,
     handle: u64,
     file: &Descriptor,
 ) -> Result<u64, Errno> {
-    let own = own_handle(tree, proxies, installer, (pid, number), handle, file)?;
+    let own = own_handle(tree, proxies, installer, ThreadFd::new(pid, number), handle, file)?;
     proxies.handles().set_local_flags(own, false);
     if own != handle {
         proxies.send_offset(pid, own, file.offset)?;
@@ -109,9 +109,13 @@ pub(in crate::sockets) fn begin_files(
 ) {
     let things = files.iter().map(|file| Object::File(file.number, file.inode));
     let passed = files.iter().map(|file| (file.index, file.number));
-    let what = (things.collect(), passed.collect(), Vec::new());
+    let what = Passed {
+        things: things.collect(),
+        passed: passed.collect(),
+        ..Passed::default()
+    };
 
-    enter(calls, promotions, call, what, Vec::new(), None, then);
+    enter(calls, promotions, call, what, then);
 }
 
 /// Asks the node's ptrace thread to intercept `lseek` in the guest thread that made `call`. Interception

@@ -160,15 +160,14 @@ pub(super) fn begin(
 
     let promises = passed.iter().map(|private| private.placeholder).collect();
     let passed = passed.iter().map(|private| (private.index, private.number));
-    enter(
-        calls,
-        promotions,
-        call,
-        (things, passed.collect(), promises),
+    let what = Passed {
+        things,
         sockets,
-        None,
-        then,
-    );
+        passed: passed.collect(),
+        promises,
+        substitute: None,
+    };
+    enter(calls, promotions, call, what, then);
 }
 
 /// Replaces all references to the caller's descriptor `number`, the socket `handle` at home, with `socket`. If an epoll
@@ -182,39 +181,41 @@ pub(super) fn substitute(
     socket: OwnedFd,
     then: OnPromoted,
 ) {
-    let what = (
-        vec![Object::File(number, HANDLE | handle)],
-        vec![(0, number)],
-        Vec::new(),
-    );
-    enter(
-        calls,
-        promotions,
-        call,
-        what,
-        Vec::new(),
-        Some((handle, socket)),
-        then,
-    );
+    let what = Passed {
+        things: vec![Object::File(number, HANDLE | handle)],
+        passed: vec![(0, number)],
+        substitute: Some((handle, socket)),
+        ..Passed::default()
+    };
+    enter(calls, promotions, call, what, then);
+}
+
+/// The objects that are to move home.
+#[derive(Default)]
+struct Passed {
+    /// The pipes and files.
+    things: Vec<Object>,
+    /// Each socket moves together with its peer.
+    sockets: Vec<u64>,
+    /// Each descriptor's index in the message and its number in the sender.
+    passed: Vec<(usize, u32)>,
+    /// The IDs of the node's duplicates of those descriptors, which keep the objects open in transit.
+    promises: Vec<u64>,
+    /// The handle of a socket at home, and the node's socket that replaces it.
+    substitute: Option<(u64, OwnedFd)>,
 }
 
 /// Queues a move of pipes, files and socket pairs to home, so that a guest can pass them to a process there
 /// with `SCM_RIGHTS`.
-///
-/// * `things` lists the pipes and files.
-/// * `sockets` lists the sockets. Each moves together with its peer.
-/// * `passed` gives each descriptor's index in the message and its number in the sender.
-/// * `promises` holds the IDs of the node's duplicates of those descriptors, which keep the objects open in
-///   transit.
-fn enter(
-    calls: &Calls,
-    promotions: &Arc<Promotions>,
-    call: Call,
-    (things, passed, promises): (Vec<Object>, Vec<(usize, u32)>, Vec<u64>),
-    sockets: Vec<u64>,
-    substitute: Option<(u64, OwnedFd)>,
-    then: OnPromoted,
-) {
+fn enter(calls: &Calls, promotions: &Arc<Promotions>, call: Call, what: Passed, then: OnPromoted) {
+    let Passed {
+        things,
+        sockets,
+        passed,
+        promises,
+        substitute,
+    } = what;
+
     // A message may carry one open file twice, as standard output and error.
     let mut objects: Vec<Object> = Vec::new();
     for thing in things {

@@ -13,7 +13,7 @@ use afield_fuse_device::HANDLE;
 use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit, try_look_up};
 use afield_linux::kcmp::{self, other_open_file, same_open_file};
 use afield_linux::proc::{Census, FdInfo, FileClass, MapsEntry, empty_if_gone};
-use afield_linux::{Errno, Pid};
+use afield_linux::{Errno, Pid, ThreadFd};
 
 use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;
@@ -44,7 +44,9 @@ impl Object {
         match (self, other) {
             (Self::Counter(one, _), Self::Counter(other, _))
             | (Self::Sealed(one), Self::Sealed(other))
-            | (Self::File(one, _), Self::File(other, _)) => same_open_file((sender, one), (sender, other)),
+            | (Self::File(one, _), Self::File(other, _)) => {
+                same_open_file(ThreadFd::new(sender, one), ThreadFd::new(sender, other))
+            }
             _ => self == other,
         }
     }
@@ -141,9 +143,9 @@ pub(super) fn find_references(
             .map_or(Ok(()), Err)?;
         in_flight.check(own_promises, |file, link| {
             // Use the thread id: the main thread may have a different descriptor table.
-            let own = (Pid::current_thread(), file);
+            let own = ThreadFd::new(Pid::current_thread(), file);
             let class = FileClass::of(link);
-            if class.is_socket() && has_queued_descriptors(own.0, own.1) || class == FileClass::Epoll {
+            if class.is_socket() && has_queued_descriptors(own.tid, own.number) || class == FileClass::Epoll {
                 return Err(Refusal::InFlight);
             }
             match things.iter().any(|thing| refers_to(*thing, sender, own, class)) {
@@ -172,7 +174,7 @@ pub(super) fn find_references(
     unclear.extend(asleep.ran_since());
     // Include guests created during the scan.
     let known: BTreeSet<Pid> = guests.iter().map(|guest| guest.pid).collect();
-    let now = context.guests.leaders().into_iter().map(|(pid, _)| pid);
+    let now = context.guests.leaders().into_iter().map(|leader| leader.pid);
     unclear.extend(now.filter(|pid| !known.contains(pid)));
     let mut pids: BTreeSet<Pid> = found.iter().map(|holding| holding.pid).collect();
     pids.extend(mappings.iter().map(|mapping| mapping.pid));
@@ -228,7 +230,7 @@ fn scan_guest(
     guest: &Guest,
     things: &[Object],
     found: &mut Vec<DescriptorRef>,
-    epolls: &mut Vec<(Pid, Pid, u32)>,
+    epolls: &mut Vec<Epoll>,
 ) -> Result<(), Refusal> {
     let census = Census::of([(guest.pid, guest.leader)]);
     // The caller has checked that none of the sender's relatives is hidden.
@@ -243,12 +245,12 @@ fn scan_guest(
         let (leader, number, class) = (open.tid, open.number, open.class);
         let thing = things
             .iter()
-            .position(|thing| refers_to(*thing, sender, (leader, number), class));
+            .position(|thing| refers_to(*thing, sender, ThreadFd::new(leader, number), class));
         let is_epoll = class == FileClass::Epoll;
         if thing.is_some() && guest.shares || leader != first.tid && (thing.is_some() || is_epoll) {
             return Err(Refusal::SharedTable);
         }
-        epolls.extend(is_epoll.then_some((pid, leader, number)));
+        epolls.extend(is_epoll.then_some(Epoll { pid, leader, number }));
 
         let Some(thing) = thing else { continue };
         let Some(descriptor) = listed(try_look_up(leader, number))? else {
@@ -295,7 +297,10 @@ fn one_file_each(found: &[DescriptorRef]) -> Result<(), Refusal> {
     for (index, holding) in found.iter().enumerate() {
         let same_end = |other: &&DescriptorRef| (other.object, other.end) == (holding.object, holding.end);
         if let Some(first) = found[..index].iter().find(same_end)
-            && other_open_file((first.leader, first.number), (holding.leader, holding.number))
+            && other_open_file(
+                ThreadFd::new(first.leader, first.number),
+                ThreadFd::new(holding.leader, holding.number),
+            )
         {
             return Err(Refusal::Reopened);
         }
@@ -304,8 +309,8 @@ fn one_file_each(found: &[DescriptorRef]) -> Result<(), Refusal> {
 }
 
 /// Returns whether a guest's descriptor refers to the pipe, socket pair or file `thing`.
-fn refers_to(thing: Object, sender: Pid, descriptor: (Pid, u32), class: FileClass) -> bool {
-    let is_open_as = |number, own| class == own && same_open_file((sender, number), descriptor);
+fn refers_to(thing: Object, sender: Pid, descriptor: ThreadFd, class: FileClass) -> bool {
+    let is_open_as = |number, own| class == own && same_open_file(ThreadFd::new(sender, number), descriptor);
     match thing {
         Object::Pipe(inode) => class == FileClass::Pipe(inode),
         Object::Pair(ends) => ends.map(FileClass::Socket).contains(&class),
@@ -314,7 +319,7 @@ fn refers_to(thing: Object, sender: Pid, descriptor: (Pid, u32), class: FileClas
         Object::File(number, _) => is_open_as(number, FileClass::File),
         Object::Memory(inode) => {
             let is_it = |found: Descriptor| found.inode == inode;
-            class == FileClass::Memfd && look_up(descriptor.0, descriptor.1).is_some_and(is_it)
+            class == FileClass::Memfd && look_up(descriptor.tid, descriptor.number).is_some_and(is_it)
         }
     }
 }
@@ -333,13 +338,34 @@ fn mapped(entry: &MapsEntry<'_>, pid: Pid, things: &[Object]) -> Option<Mapping>
     })
 }
 
-/// Returns the entries of the epoll instance at descriptor `number` of process `leader`. Each tuple holds the
-/// watched descriptor number, an index, the events and the user data. The index distinguishes entries with
-/// the same descriptor number.
-fn targets(leader: Pid, number: u32) -> Result<Vec<(u32, u32, u32, u64)>, Refusal> {
+/// A guest's descriptor for an epoll instance.
+#[derive(Clone, Copy)]
+struct Epoll {
+    pid: Pid,
+    leader: Pid,
+    number: u32,
+}
+
+/// A registration with an epoll instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct EpollEntry {
+    number: u32,
+    /// Distinguishes entries with the same descriptor number.
+    index: u32,
+    events: u32,
+    data: u64,
+}
+
+/// Returns the entries of the epoll instance at descriptor `number` of process `leader`.
+fn targets(leader: Pid, number: u32) -> Result<Vec<EpollEntry>, Refusal> {
     let info = afield_linux::proc::empty_if_gone(FdInfo::of(leader, number))
         .map_err(|error| Refusal::Failed(Errno::from(&error)))?;
-    let entry = |((number, events, data), which)| (number, which, events, data);
+    let entry = |((number, events, data), index)| EpollEntry {
+        number,
+        index,
+        events,
+        data,
+    };
     Ok(info.registrations().into_iter().map(entry).collect())
 }
 
@@ -348,10 +374,7 @@ fn targets(leader: Pid, number: u32) -> Result<Vec<(u32, u32, u32, u64)>, Refusa
 ///
 /// Fails if a registration could not be recreated, for example because no guest still has the file under the
 /// registered descriptor number. The error includes the owning guest's pid.
-fn watches(
-    epolls: &[(Pid, Pid, u32)],
-    holdings: &[DescriptorRef],
-) -> Result<(Vec<Watch>, Vec<Pid>), (Pid, Refusal)> {
+fn watches(epolls: &[Epoll], holdings: &[DescriptorRef]) -> Result<(Vec<Watch>, Vec<Pid>), (Pid, Refusal)> {
     let mut ends: Vec<&DescriptorRef> = Vec::new();
     for holding in holdings {
         if !ends
@@ -363,10 +386,26 @@ fn watches(
     }
     let mut found: Vec<(Watch, u32, bool)> = Vec::new();
     let mut pids = Vec::new();
-    for &(pid, leader, epoll) in epolls {
-        for (number, which, events, data) in targets(leader, epoll).map_err(|refusal| (pid, refusal))? {
+    for &Epoll {
+        pid,
+        leader,
+        number: epoll,
+    } in epolls
+    {
+        for EpollEntry {
+            number,
+            index: which,
+            events,
+            data,
+        } in targets(leader, epoll).map_err(|refusal| (pid, refusal))?
+        {
             let is_watched = |end: &&&DescriptorRef| {
-                kcmp::is_watched((end.leader, end.number), (leader, epoll), (number, which))
+                kcmp::is_watched(
+                    ThreadFd::new(end.leader, end.number),
+                    ThreadFd::new(leader, epoll),
+                    number,
+                    which,
+                )
             };
             let Some(end) = ends.iter().find(is_watched) else {
                 continue;
@@ -390,7 +429,10 @@ fn watches(
             };
             let same = found.iter_mut().find(|(other, other_which, _)| {
                 (other.number, *other_which) == (number, which)
-                    && same_open_file((other.leader, other.epoll), (leader, epoll))
+                    && same_open_file(
+                        ThreadFd::new(other.leader, other.epoll),
+                        ThreadFd::new(leader, epoll),
+                    )
             });
             match same {
                 Some(other) if has && !other.2 => *other = (watch, which, true),
@@ -437,8 +479,11 @@ mod tests {
 
     use super::*;
 
-    fn own(file: &OwnedFd) -> (Pid, u32) {
-        (Pid::current(), file.as_raw_fd() as u32)
+    fn own(file: &OwnedFd) -> ThreadFd {
+        ThreadFd {
+            tid: Pid::current(),
+            number: file.as_raw_fd() as u32,
+        }
     }
 
     #[test]
@@ -446,7 +491,7 @@ mod tests {
         let (from, to) = pipe_with(PipeFlags::CLOEXEC).unwrap();
         let counter = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
         let instance = epoll::create(CreateFlags::CLOEXEC).unwrap();
-        let (own_pid, number) = own(&instance);
+        let ThreadFd { tid: own_pid, number } = own(&instance);
         assert!(targets(own_pid, number).unwrap().is_empty());
         let watch = |file: &OwnedFd, data, flags| {
             epoll::add(&instance, file, EventData::new_u64(data), flags).unwrap();
@@ -454,13 +499,27 @@ mod tests {
         watch(&from, u64::MAX, EventFlags::IN | EventFlags::ET);
         watch(&counter, 5, EventFlags::OUT);
         let seen = targets(own_pid, number).unwrap();
-        let of = |file: &OwnedFd| *seen.iter().find(|(number, ..)| *number == own(file).1).unwrap();
+        let of = |file: &OwnedFd| {
+            *seen
+                .iter()
+                .find(|EpollEntry { number, .. }| *number == own(file).number)
+                .unwrap()
+        };
         let edge = (EventFlags::IN | EventFlags::ET | EventFlags::ERR | EventFlags::HUP).bits();
-        assert_eq!(of(&from), (own(&from).1, 0, edge, u64::MAX));
-        assert_eq!(of(&counter).3, 5);
-        let is_watched = |file: &OwnedFd, by: u32| kcmp::is_watched(own(file), (own_pid, number), (by, 0));
-        assert!(is_watched(&from, own(&from).1) && is_watched(&counter, own(&counter).1));
-        assert!(!is_watched(&to, own(&from).1) && !is_watched(&to, own(&to).1));
+        assert_eq!(
+            of(&from),
+            EpollEntry {
+                number: own(&from).number,
+                index: 0,
+                events: edge,
+                data: u64::MAX
+            }
+        );
+        assert_eq!(of(&counter).data, 5);
+        let is_watched =
+            |file: &OwnedFd, by: u32| kcmp::is_watched(own(file), ThreadFd::new(own_pid, number), by, 0);
+        assert!(is_watched(&from, own(&from).number) && is_watched(&counter, own(&counter).number));
+        assert!(!is_watched(&to, own(&from).number) && !is_watched(&to, own(&to).number));
     }
 
     #[test]

@@ -9,9 +9,9 @@ use std::collections::{HashMap, HashSet};
 use afield_checkpoint::tree;
 use afield_descriptors::open_files;
 use afield_link::migration::Tie;
-use afield_linux::Pid;
 use afield_linux::kcmp::other_open_file;
 use afield_linux::proc::{self, Census, FileClass, Holders, Reference, parent};
+use afield_linux::{Pid, ThreadFd};
 
 /// Bounds a walk through a process's ancestors, which can change meanwhile.
 const DEPTH_MAX: usize = 256;
@@ -58,7 +58,11 @@ impl Others {
     pub(super) fn of_file(&self, number: u32, link: &[u8], is_inheritable: bool) -> Holders<'_> {
         // A descriptor that has been closed since the census may live on in a new process.
         let shares = |other: &Reference| {
-            other.link == link && !other_open_file((self.pid, number), (other.tid, other.number))
+            other.link == link
+                && !other_open_file(
+                    ThreadFd::new(self.pid, number),
+                    ThreadFd::new(other.tid, other.number),
+                )
         };
         let farthest = if is_inheritable {
             Relation::Distant
@@ -85,7 +89,10 @@ impl Others {
             .iter()
             .filter(|other| other.pid != Pid::current() && other.link == entry.link);
         open_files::tie(
-            (self.pid, entry.number),
+            ThreadFd {
+                tid: self.pid,
+                number: entry.number,
+            },
             entry.class(),
             others,
             census.doubt(suspects),

@@ -23,7 +23,7 @@ use afield_link::wire::{self, Descriptor, Inherited};
 use afield_linux::kcmp::{is_watched, same_open_file};
 use afield_linux::owner::{self, Owner};
 use afield_linux::proc::{self, FdInfo, FileClass, Holders};
-use afield_linux::{Pid, pidfd};
+use afield_linux::{Pid, ThreadFd, pidfd};
 use holders::Others;
 use rustix::fs::FileType;
 use rustix::io::Errno;
@@ -159,7 +159,7 @@ impl Open {
             let (number, flags) = (entry.number, entry.info.flags());
             let original = recreated
                 .iter()
-                .find(|other| same_open_file((tid, other.number), (tid, number)));
+                .find(|other| same_open_file(ThreadFd::new(tid, other.number), ThreadFd::new(tid, number)));
             let can_be_tied = original.is_none() && entry.can_be_tied().map_err(failed)?;
             let mut tie = can_be_tied.then(|| holders.tie(&entry)).flatten();
             let staying = tie.take_if(|tie| {
@@ -180,7 +180,8 @@ impl Open {
                 }
                 None if is_staying_epoll => None,
                 None if entry.class() == FileClass::Epoll => {
-                    let watched = open_files::epoll_registrations((tid, number), tie.as_mut(), &signalfds)?;
+                    let watched =
+                        open_files::epoll_registrations(ThreadFd { tid, number }, tie.as_mut(), &signalfds)?;
                     // Each member of a group gets handles of its own, so none could poll the files that another has registered.
                     if let (Some(tie), Some(_)) = (&mut tie, target) {
                         tie.holders.clear();
@@ -219,10 +220,14 @@ impl Open {
         // An instance at home cannot watch a file that leaves.
         for tie in &inherited {
             for ((number, ..), index) in FdInfo::of(tid, tie.number)?.registrations() {
-                if recreated
-                    .iter()
-                    .any(|open| is_watched((tid, open.number), (tid, tie.number), (number, index)))
-                {
+                if recreated.iter().any(|open| {
+                    is_watched(
+                        ThreadFd::new(tid, open.number),
+                        ThreadFd::new(tid, tie.number),
+                        number,
+                        index,
+                    )
+                }) {
                     return Err(tie.refusal.clone());
                 }
             }
@@ -390,7 +395,7 @@ fn private_pipes(tid: Pid, entries: &[Entry], holders: &Others) -> Vec<Descripto
         let ends = [end(libc::O_RDONLY)?, end(libc::O_WRONLY)?];
         let is_plain = |entry: &&Entry| {
             ends.iter()
-                .any(|end| same_open_file((tid, end.number), (tid, entry.number)))
+                .any(|end| same_open_file(ThreadFd::new(tid, end.number), ThreadFd::new(tid, entry.number)))
                 && !entry.has_flag(libc::O_ASYNC)
                 && Owner::of(entry.copy.as_fd()).is_ok_and(|owner| (owner.id, owner.signal) == (Pid::NONE, 0))
         };

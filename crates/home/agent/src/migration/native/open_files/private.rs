@@ -10,7 +10,7 @@ use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::Owner;
 use afield_linux::proc::Holders;
-use afield_linux::{Limit, Pid};
+use afield_linux::{Limit, Pid, ThreadFd};
 use rustix::fd::AsFd;
 use rustix::fs::{Access, FileType, OFlags};
 
@@ -67,7 +67,7 @@ pub(super) fn private_files(
             let (number, flags) = (entry.number, entry.info.flags());
             if all[..index]
                 .iter()
-                .any(|other| same_open_file((pid, other.number), (pid, number)))
+                .any(|other| same_open_file(ThreadFd::new(pid, other.number), ThreadFd::new(pid, number)))
             {
                 continue;
             }
