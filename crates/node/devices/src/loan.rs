@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use afield_link::devices::{DeviceRequest, GPU_VARIABLES, Inventory, NAMES_MAX};
 use afield_link::resources::{DIRECTORIES_MAX, NodeDirectory};
 use afield_link::wire::{Hello, SessionRefusal, Spawn};
+use afield_linux::UserIds;
 use rustix::process::Gid;
 
 use crate::catalog::Catalog;
@@ -65,7 +66,7 @@ pub struct Loan {
     identities: Vec<Option<(u64, u64)>>,
     pub(crate) directories: Vec<Directory>,
     /// Home's user and group.
-    user: (u32, u32),
+    user: UserIds,
 }
 
 impl Lender {
@@ -82,7 +83,10 @@ impl Lender {
     /// a single thread. If it runs as root, it also takes on the supplementary groups needed to open the devices.
     pub fn lend(&self, hello: &Hello) -> Result<Loan, SessionRefusal> {
         self.lend_to(
-            (hello.uid, hello.gid),
+            UserIds {
+                uid: hello.uid,
+                gid: hello.gid,
+            },
             &hello.devices,
             &hello.resources.directories,
         )
@@ -99,7 +103,7 @@ impl Lender {
 
     fn lend_to(
         &self,
-        user: (u32, u32),
+        user: UserIds,
         devices: &DeviceRequest,
         requests: &[NodeDirectory],
     ) -> Result<Loan, SessionRefusal> {
@@ -263,7 +267,7 @@ impl Loan {
 
     /// Gives the guests of a node that runs as root access to the loan. Root in a container may lack the privilege. The
     /// files' own permissions then apply.
-    fn share_with(&mut self, user: (u32, u32), has_account: bool) {
+    fn share_with(&mut self, user: UserIds, has_account: bool) {
         for directory in &mut self.directories {
             if let Err(error) = directory.share_with(user, has_account) {
                 tracing::info!("{} keeps its owners: {error}", directory.source.display());

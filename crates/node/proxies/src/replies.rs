@@ -87,9 +87,9 @@ fn end_wait_for_key(proxies: &Proxies, unique: u64, request: &PendingOperation, 
     proxies
         .handles
         .editors
-        .arrived((request.handle, request.pid), key.map(|(key, _)| key));
+        .arrived(request.handle, request.pid, key.map(|(key, _)| key));
     if key.is_some() || !request.interrupted {
-        proxies.handles.keys.arrived((request.handle, request.tid), key);
+        proxies.handles.keys.arrived(request.handle, request.tid, key);
     }
     if key.is_none() {
         proxies.wake(request.handle);
@@ -180,7 +180,7 @@ pub(super) fn succeeded(
         OperationKind::Attributes { inode, correct } | OperationKind::Statx { inode, correct } => {
             proxies.handles.record_status(request.handle, data);
             let is_extended = matches!(request.kind, OperationKind::Statx { .. });
-            return give_status(proxies, unique, inode, request.tid, (is_extended, correct), data);
+            return give_status(proxies, unique, inode, request.tid, is_extended, correct, data);
         }
         OperationKind::Open { inode, .. } => {
             record_open(proxies, request, inode, result as u64, data.first() == Some(&1));
@@ -395,7 +395,8 @@ pub(super) fn give_status(
     unique: u64,
     inode: u64,
     tid: Pid,
-    (is_extended, correct): (bool, bool),
+    is_extended: bool,
+    correct: bool,
     status: &[u8],
 ) -> Result<(), LinkError> {
     let attributes = proxies.handles.placeholder_attributes(inode);

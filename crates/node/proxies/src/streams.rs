@@ -296,7 +296,8 @@ impl Streams {
     pub(super) fn read(
         &self,
         proxies: &Proxies,
-        (handle, pid): (u64, Pid),
+        handle: u64,
+        pid: Pid,
         size: usize,
         how: ReadOptions,
         give: impl FnOnce(&[u8]) -> Result<(), Errno>,
@@ -306,7 +307,7 @@ impl Streams {
         };
 
         let _order = flow.order.lock();
-        self.read_in_order(proxies, &flow, (handle, pid), (size, how), give)
+        self.read_in_order(proxies, &flow, handle, pid, (size, how), give)
     }
 
     /// Like [`read`](Self::read), for a caller that holds `flow.order`.
@@ -314,7 +315,8 @@ impl Streams {
         &self,
         proxies: &Proxies,
         flow: &Flow,
-        (handle, pid): (u64, Pid),
+        handle: u64,
+        pid: Pid,
         (size, how): (usize, ReadOptions),
         give: impl FnOnce(&[u8]) -> Result<(), Errno>,
     ) -> Read {
@@ -364,12 +366,7 @@ impl Streams {
         Read::Some(count)
     }
 
-    pub(super) fn write(
-        &self,
-        proxies: &Proxies,
-        (handle, pid): (u64, Pid),
-        data: &[u8],
-    ) -> Result<bool, Errno> {
+    pub(super) fn write(&self, proxies: &Proxies, handle: u64, pid: Pid, data: &[u8]) -> Result<bool, Errno> {
         if data.is_empty() {
             return self.take_failure(handle).map_or(Ok(false), Err);
         }

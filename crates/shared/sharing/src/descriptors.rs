@@ -12,14 +12,18 @@ use afield_image::{Content, Image, Mapping, Pages};
 use afield_link::migration::Refusal;
 use afield_link::sharing::{Attributes, MemoryFile, ObjectId, SharedDescriptors};
 use afield_link::wire::{Descriptor, Inherited};
-use afield_linux::Pid;
 use afield_linux::kcmp::same_open_file;
+use afield_linux::{Pid, ThreadFd};
 
 use crate::procfs::{OpenFile, View};
 use crate::survey::{Survey, User};
 
 fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
-    one.object.id == other.object.id && same_open_file((one.tid, one.number), (other.tid, other.number))
+    one.object.id == other.object.id
+        && same_open_file(
+            ThreadFd::new(one.tid, one.number),
+            ThreadFd::new(other.tid, other.number),
+        )
 }
 
 impl Survey {
@@ -55,7 +59,8 @@ impl Survey {
     /// Fails if a memfd is locked or unreadable, or if `locate` fails.
     pub fn describe(
         &self,
-        (pid, order): (Pid, &[Pid]),
+        pid: Pid,
+        order: &[Pid],
         files: &[&OpenFile],
         mut locate: impl FnMut(&OpenFile) -> Result<(u64, Vec<u8>), Refusal>,
     ) -> Result<SharedDescriptors, Refusal> {
@@ -106,7 +111,8 @@ impl Survey {
     /// whole memfd and reveals its holes. Fails if a mapping cannot stand in for a missing descriptor.
     pub fn assign_pages(
         &self,
-        (pid, order): (Pid, &[Pid]),
+        pid: Pid,
+        order: &[Pid],
         image: &Image,
         pages: &mut Pages,
     ) -> Result<(), Refusal> {

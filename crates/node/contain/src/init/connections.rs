@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
+use afield_guests::contained::addresses;
 use afield_guests::contained::{Channel, MemberCall};
 use afield_guests::sys::memory;
 use afield_link::wire::plain_error;
@@ -75,13 +76,14 @@ pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         return connect_by_path(
             init,
             call,
-            (socket, kind),
+            socket,
+            kind,
             path.split(|byte| *byte == 0).next().unwrap_or_default(),
         );
     }
 
     let address = routes::socket_address(&address)
-        .filter(|address| network::leads_home(*address, &init.connections.home_ports));
+        .filter(|address| addresses::leads_home(*address, &init.connections.home_ports));
     match (address, kind) {
         (Some(address), SocketType::DGRAM) => init
             .datagrams
@@ -185,7 +187,8 @@ fn accept(listener: &OwnedFd, limit: Duration) -> Result<OwnedFd, Errno> {
 fn connect_by_path(
     init: &Init,
     call: &MemberCall,
-    (socket, kind): (OwnedFd, SocketType),
+    socket: OwnedFd,
+    kind: SocketType,
     path: &[u8],
 ) -> Verdict {
     // The kernel reports what is wrong with the path.

@@ -11,6 +11,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_guests::contained::addresses;
 use afield_linux::Errno;
 use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags};
@@ -48,7 +49,8 @@ struct Entry {
 /// Returns the entry for `key`, whose socket `create` provides if it is new.
 fn entry<K: Copy + Eq + Hash>(
     table: &mut HashMap<K, Entry>,
-    (key, count_max): (K, usize),
+    key: K,
+    count_max: usize,
     create: impl FnOnce() -> Result<OwnedFd, Errno>,
 ) -> Result<&mut Entry, Errno> {
     let (socket, queries) = match table.remove(&key) {
@@ -85,7 +87,7 @@ impl Datagrams {
 
         let mut tables = self.tables.lock();
         let is_first = tables.destinations.is_empty();
-        entry(&mut tables.destinations, (destination, DESTINATIONS_MAX), || {
+        entry(&mut tables.destinations, destination, DESTINATIONS_MAX, || {
             let socket = network::bind(destination, SocketType::DGRAM, false)?;
             if is_first {
                 init.spawn(|init| {
@@ -168,7 +170,7 @@ impl Datagrams {
         key @ (to, _): (SocketAddr, SocketAddr),
         datagram: &[u8],
     ) -> Result<(), Errno> {
-        let is_query = to.port() == names::DNS_PORT;
+        let is_query = to.port() == addresses::DNS_PORT;
         if let Some(answer) = names::answer(datagram, &self.host).filter(|_| is_query) {
             tables.send_back(key, &answer);
             return Ok(());
@@ -178,7 +180,7 @@ impl Datagrams {
             .destinations
             .entry(to)
             .and_modify(|entry| entry.used = Instant::now());
-        let flow = entry(&mut tables.flows, (key, FLOWS_MAX), || {
+        let flow = entry(&mut tables.flows, key, FLOWS_MAX, || {
             let (ours, theirs) = net::socketpair(
                 AddressFamily::UNIX,
                 SocketType::SEQPACKET,

@@ -13,7 +13,7 @@ use std::collections::HashSet;
 use std::io;
 
 use super::{FdInfo, FileClass, Maps, MapsEntry, empty_if_gone};
-use crate::{Errno, Pid, kcmp};
+use crate::{Errno, Pid, ThreadFd, kcmp};
 
 /// What a descriptor is open for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,10 +51,10 @@ impl Reference {
 
     /// Returns whether this may refer to the same object as the descriptor `own` of `class`. For a pipe, either end counts. Files
     /// are compared by their open file descriptions.
-    pub fn may_share(&self, own: (Pid, u32), class: FileClass) -> bool {
+    pub fn may_share(&self, own: ThreadFd, class: FileClass) -> bool {
         self.class == class
             && (class.is_pipe_or_socket()
-                || kcmp::shares_open_file(own, (self.tid, self.number)) != Some(false))
+                || kcmp::shares_open_file(own, ThreadFd::new(self.tid, self.number)) != Some(false))
     }
 }
 
@@ -120,7 +120,7 @@ impl Census {
         let mut census = Self::default();
         let numbers = super::numbers_in(&format!("{tid}/fdinfo"));
         let read =
-            numbers.map(|all| census.extend((tid, tid), all.into_iter().map(|number| (number, Vec::new()))));
+            numbers.map(|all| census.extend(tid, tid, all.into_iter().map(|number| (number, Vec::new()))));
         census.note(tid, read);
         census
     }
@@ -145,7 +145,7 @@ impl Census {
         self.note(pid, read);
     }
 
-    fn extend(&mut self, (pid, tid): (Pid, Pid), links: impl IntoIterator<Item = (u32, Vec<u8>)>) {
+    fn extend(&mut self, pid: Pid, tid: Pid, links: impl IntoIterator<Item = (u32, Vec<u8>)>) {
         self.references
             .extend(links.into_iter().map(|(number, link)| Reference {
                 pid,
@@ -176,7 +176,7 @@ impl Census {
                 Err(_) if is_exiting(tid) => continue,
                 links => links?,
             };
-            self.extend((pid, tid), links);
+            self.extend(pid, tid, links);
             read.push(tid);
         }
         Ok(())

@@ -20,6 +20,7 @@ use afield_link::wire::{self, DESCRIPTORS_MAX, Inherited};
 use afield_linux::Pid;
 use afield_proto::channel::Incoming;
 use afield_proto::checkpoint::{NewDeputy, RestoreRequest};
+use afield_proto::place::NamedNode;
 use afield_view::View;
 
 use crate::migration::driver::{Described, Driver, Failure, Sharers, Sink, Snapshot, Source, Tracked};
@@ -43,7 +44,7 @@ pub(super) fn restore(
     client: &UnixStream,
     watcher: &mut Watcher<'_>,
 ) -> Result<(), Refusal> {
-    let (place, name) = &request.node;
+    let NamedNode { place, name } = &request.node;
     if !migrator
         .connections
         .view_on(place, &View::default(), &request.environment, || None)
@@ -143,21 +144,20 @@ impl Source for Stored<'_> {
         // The inode numbers that the node sees depend on its mounts.
         target.export.announce_mounts().map_err(MoveError::from)?;
 
-        let (guest, image) =
-            self.checkpoint
-                .guest((process, pid), descriptors, &new.lock_owners, |index| {
-                    let path = self.request.paths.get(index).ok_or(MoveError::NOT_SAVED)?;
-                    let file = std::fs::symlink_metadata(path).map_err(|source| {
-                        afield_checkpoint::Error::System {
-                            what: path.display().to_string(),
-                            source,
-                        }
+        let (guest, image) = self
+            .checkpoint
+            .guest(process, pid, descriptors, &new.lock_owners, |index| {
+                let path = self.request.paths.get(index).ok_or(MoveError::NOT_SAVED)?;
+                let file =
+                    std::fs::symlink_metadata(path).map_err(|source| afield_checkpoint::Error::System {
+                        what: path.display().to_string(),
+                        source,
                     })?;
-                    Ok::<_, MoveError>((
-                        path.clone().into_vec(),
-                        target.export.files().tree.inode_shown(file.dev(), file.ino()),
-                    ))
-                })?;
+                Ok::<_, MoveError>((
+                    path.clone().into_vec(),
+                    target.export.files().tree.inode_shown(file.dev(), file.ino()),
+                ))
+            })?;
 
         let deputy = Arc::new(DeputyEntry::new(
             pid,

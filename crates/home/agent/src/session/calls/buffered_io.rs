@@ -59,10 +59,13 @@ impl Calls {
         }
 
         let writer = writer.map(|writer| writer.pid);
-        let ends = (writer, header.argument.get());
+        let reader = header.argument.get();
         let appended = match variant {
-            Variant::Delivered => self.guests.streams().append_delivered(handle, ends, data),
-            _ => self.guests.streams().append(handle, ends, data),
+            Variant::Delivered => self
+                .guests
+                .streams()
+                .append_delivered(handle, writer, reader, data),
+            _ => self.guests.streams().append(handle, writer, reader, data),
         };
         if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
             if let Some((path, errno)) = self.guests.streams().take_lost_write(handle) {

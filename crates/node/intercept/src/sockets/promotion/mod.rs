@@ -160,14 +160,14 @@ pub(super) fn begin(
 
     let promises = passed.iter().map(|private| private.placeholder).collect();
     let passed = passed.iter().map(|private| (private.index, private.number));
-    enter(
-        calls,
-        promotions,
-        call,
-        (things, passed.collect(), promises),
-        (sockets, None),
-        then,
-    );
+    let what = Passed {
+        things,
+        sockets,
+        passed: passed.collect(),
+        promises,
+        substitute: None,
+    };
+    enter(calls, promotions, call, what, then);
 }
 
 /// Replaces all references to the caller's descriptor `number`, the socket `handle` at home, with `socket`. If an epoll
@@ -176,41 +176,46 @@ pub(super) fn substitute(
     calls: &Calls,
     promotions: &Arc<Promotions>,
     call: Call,
-    (number, handle): (u32, u64),
+    number: u32,
+    handle: u64,
     socket: OwnedFd,
     then: OnPromoted,
 ) {
-    let what = (
-        vec![Object::File(number, HANDLE | handle)],
-        vec![(0, number)],
-        Vec::new(),
-    );
-    enter(
-        calls,
-        promotions,
-        call,
-        what,
-        (Vec::new(), Some((handle, socket))),
-        then,
-    );
+    let what = Passed {
+        things: vec![Object::File(number, HANDLE | handle)],
+        passed: vec![(0, number)],
+        substitute: Some((handle, socket)),
+        ..Passed::default()
+    };
+    enter(calls, promotions, call, what, then);
+}
+
+/// The objects that are to move home.
+#[derive(Default)]
+struct Passed {
+    /// The pipes and files.
+    things: Vec<Object>,
+    /// Each socket moves together with its peer.
+    sockets: Vec<u64>,
+    /// Each descriptor's index in the message and its number in the sender.
+    passed: Vec<(usize, u32)>,
+    /// The IDs of the node's duplicates of those descriptors, which keep the objects open in transit.
+    promises: Vec<u64>,
+    /// The handle of a socket at home, and the node's socket that replaces it.
+    substitute: Option<(u64, OwnedFd)>,
 }
 
 /// Queues a move of pipes, files and socket pairs to home, so that a guest can pass them to a process there
 /// with `SCM_RIGHTS`.
-///
-/// * `things` lists the pipes and files.
-/// * `sockets` lists the sockets. Each moves together with its peer.
-/// * `passed` gives each descriptor's index in the message and its number in the sender.
-/// * `promises` holds the IDs of the node's duplicates of those descriptors, which keep the objects open in
-///   transit.
-fn enter(
-    calls: &Calls,
-    promotions: &Arc<Promotions>,
-    call: Call,
-    (things, passed, promises): (Vec<Object>, Vec<(usize, u32)>, Vec<u64>),
-    (sockets, substitute): (Vec<u64>, Option<(u64, OwnedFd)>),
-    then: OnPromoted,
-) {
+fn enter(calls: &Calls, promotions: &Arc<Promotions>, call: Call, what: Passed, then: OnPromoted) {
+    let Passed {
+        things,
+        sockets,
+        passed,
+        promises,
+        substitute,
+    } = what;
+
     // A message may carry one open file twice, as standard output and error.
     let mut objects: Vec<Object> = Vec::new();
     for thing in things {
@@ -404,7 +409,7 @@ impl Promotion {
     /// to home only while all guests that hold it are paused.
     fn await_quiescence(self, calls: &Arc<Calls>, call: Call, new: Vec<Pid>, later: bool) {
         let sender = call.tid;
-        calls.quiesce(new, (Some(sender), later), move |calls, there| match there {
+        calls.quiesce(new, Some(sender), later, move |calls, there| match there {
             true => self.quiesce_holders(calls, call),
             false => self.fail(calls, call, Refusal::Failed(Errno::ESRCH)),
         });
@@ -455,7 +460,7 @@ impl Promotion {
         }
         match self.objects[thing] {
             Object::Memory(_) | Object::Sealed(_) => return self.make_memory(calls, call, thing),
-            Object::File(number, node) => return self.open_file(calls, call, thing, (number, node)),
+            Object::File(number, node) => return self.open_file(calls, call, thing, number, node),
             _ => {}
         }
         let request = match self.request_for(calls, thing) {
@@ -518,9 +523,9 @@ impl Promotion {
             };
             calls.proxies.handles().add(handle, ObjectKind::File, offset);
             calls.proxies.handles().set_size(handle, size);
-            self.made_file(calls, call, thing, (handle, flags, offset));
+            self.made_file(calls, call, thing, handle, flags, offset);
         };
-        memory::copy(calls, call, (number, &link), Box::new(then));
+        memory::copy(calls, call, number, &link, Box::new(then));
     }
 
     /// Records that home has reopened a guest's file as `handle`, so that processes at home can share the
@@ -533,7 +538,9 @@ impl Promotion {
         calls: &Arc<Calls>,
         call: Call,
         thing: usize,
-        (handle, flags, offset): (u64, u32, i64),
+        handle: u64,
+        flags: u32,
+        offset: i64,
     ) {
         self.turn.made.push(handle);
         self.ends.push(End {
