@@ -58,7 +58,7 @@ fn with_files(
 
 pub fn cargo(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
     let (source, mut library) = (laptop.work.join("src"), String::new());
-    fs::create_dir_all(&source)?;
+    laptop.as_user(|| fs::create_dir_all(&source))?;
     fs::write(
         laptop.work.join("Cargo.toml"),
         "[package]\nname = \"edited\"\nversion = \"0.1.0\"\nedition = \"2021\"\n[workspace]\n",
@@ -69,7 +69,7 @@ pub fn cargo(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
              #[test] fn has_digits() {{ assert!(!digits().is_empty()) }}\n",
             fastrand::u32(..)
         );
-        fs::write(source.join(format!("m{module}.rs")), text)
+        laptop.as_user(|| fs::write(source.join(format!("m{module}.rs")), text))
     };
     for module in 0..laptop.scaled(MODULES) {
         edit(module)?;

@@ -258,7 +258,9 @@ impl Laptop {
 
     /// Creates a file at home that neither compression nor a cache helps with.
     pub fn create_random(&self, name: &str, bytes: u64) -> io::Result<()> {
-        let (mut file, random) = (File::create(self.work.join(name))?, File::open("/dev/urandom")?);
+        // A node does not cache the new files of other users.
+        let path = self.work.join(name);
+        let (mut file, random) = (self.as_user(|| File::create(path))?, File::open("/dev/urandom")?);
         io::copy(&mut random.take(bytes), &mut file)?;
         file.sync_all()
     }
