@@ -25,7 +25,7 @@ use afield_link::contents::{
     self, CHUNK_BYTES, ContentInfo, Contents, DATA_BYTES_MAX, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX,
     SEGMENT_BYTES, Segment, Version, hash,
 };
-use rustix::fs::OFlags;
+use rustix::fs::{OFlags, Statx};
 use tracing::debug;
 
 use self::table::{Hashes, Stamp, table};
@@ -76,6 +76,11 @@ const SYSTEM: &str = "/usr";
 /// The size above which a node reads a file from its own mount. Smaller ones are prefetched and cached, which spares the
 /// metadata server.
 const DIRECT_BYTES_MIN: u64 = 256 << 10;
+
+/// Returns the hashes of a file's chunks, if they are cached for the version that `stat` describes.
+pub(super) fn cached_hashes(stat: &Statx) -> Option<Vec<Hash>> {
+    table().file(&Stamp::of(stat)).map(|hashes| hashes.to_vec())
+}
 
 /// Returns the hashes of a whole file, or `None` if it changes meanwhile.
 fn file_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {

@@ -8,16 +8,17 @@
 
 use std::sync::{Arc, OnceLock};
 
-use afield_link::contents::{Hash, hash};
+use afield_link::contents::{CHUNK_BYTES, Hash, hash};
 use afield_sync::Mutex;
 use rustix::fs::{OFlags, Statx};
 use tracing::debug;
 
 use super::{Handle, Inode, OpenFiles, Result, Tree};
+use crate::files::contents::cached_hashes;
+use crate::files::inodes::stat_descriptor;
 
 /// A larger program is read in the background.
 const INLINE_BYTES_MAX: u64 = 1 << 20;
-const BLOCK_BYTES: usize = 256 << 10;
 
 /// The version of a file that was last opened for `execve`.
 #[derive(Debug, Default)]
@@ -154,6 +155,11 @@ impl OpenFiles {
             return Ok(());
         }
 
+        if let Some(digest) = file.and_then(|file| cached_digest(file, stamp)) {
+            result.get_or_init(|| digest);
+            return Ok(());
+        }
+
         let (tree, program) = (Arc::clone(&self.tree), Arc::clone(inode));
         let record = move |file: Option<&dyn Handle>| {
             if let Some(digest) = digest(&tree, &program, file, stamp)
@@ -176,10 +182,16 @@ impl OpenFiles {
     }
 }
 
+/// Returns the digest without reading the program, if it has been hashed for a node's content cache.
+fn cached_digest(file: &dyn Handle, stamp: Stamp) -> Option<Vec<Hash>> {
+    let stat = stat_descriptor(file.as_fd()).ok()?;
+    (file.contents().is_none() && Stamp::of(&stat) == stamp).then(|| cached_hashes(&stat))?
+}
+
 /// Hashes a program, which is opened unless `file` is given. Without a digest, its modification time decides.
 fn digest(tree: &Tree, inode: &Arc<Inode>, file: Option<&dyn Handle>, stamp: Stamp) -> Option<Vec<Hash>> {
     let read = |file: &dyn Handle| -> Result<Vec<Hash>> {
-        let mut block = vec![0; BLOCK_BYTES];
+        let mut block = vec![0; CHUNK_BYTES];
         let hash_at = |offset| {
             let count = match file.contents() {
                 Some(contents) => contents.read(&mut block, offset),
@@ -187,7 +199,7 @@ fn digest(tree: &Tree, inode: &Arc<Inode>, file: Option<&dyn Handle>, stamp: Sta
             }?;
             Ok(hash(&block[..count]))
         };
-        (0..stamp.size).step_by(BLOCK_BYTES).map(hash_at).collect()
+        (0..stamp.size).step_by(CHUNK_BYTES).map(hash_at).collect()
     };
     let open = || {
         tree.layers().open(
