@@ -9,7 +9,7 @@ use afield_dial::trust::TrustedNodes;
 use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Stopped};
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::NamedNode;
 use afield_proto::reports::Status;
 use afield_sync::Mutex;
 use afield_text::{counted, printable};
@@ -100,7 +100,7 @@ fn grants(options: &Options) -> afield_agent::Grants {
         let is_known = || {
             settings
                 .spread_nodes()
-                .is_ok_and(|nodes| nodes.iter().any(|(known, _)| known == place))
+                .is_ok_and(|nodes| nodes.iter().any(|NamedNode { place: known, .. }| known == place))
         };
         let grant = settings.grant(place);
         were_restricted

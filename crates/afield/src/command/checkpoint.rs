@@ -328,9 +328,10 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     resumption.announcement = format!(
         "{why}; resuming {} ({pid}) {} from its last checkpoint: up to {:.1} s of work is repeated",
         root_name(&checkpoint),
-        nodes
-            .first()
-            .map_or_else(|| "at home".to_owned(), |(_, name)| format!("on {name}")),
+        nodes.first().map_or_else(
+            || "at home".to_owned(),
+            |NamedNode { name, .. }| format!("on {name}")
+        ),
         repeated.as_secs_f64()
     );
     let how = restore::Options {
@@ -363,7 +364,11 @@ fn usable_nodes(
     let mut known = settings.spread_nodes()?;
     known.extend(
         first
-            .filter(|node| known.iter().all(|(other, _)| other != &node.place))
+            .filter(|node| {
+                known
+                    .iter()
+                    .all(|NamedNode { place: other, .. }| other != &node.place)
+            })
             .cloned(),
     );
     known.retain(|node| node.place != Place::Embedded && settings.grant(&node.place).is_none());

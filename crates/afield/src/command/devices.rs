@@ -44,7 +44,7 @@ pub fn place(command: &[OsString], priority: Option<i32>, options: &Options) -> 
         let mut saved = nodes::any_places(&mut settings)?;
         saved.sort_by_key(|node| matches!(node.place, Place::Shell(_)));
         choice = Some(saved.clone());
-        (settings.on.value, settings.on.source) = (saved.swap_remove(0).1, Source::Default);
+        (settings.on.value, settings.on.source) = (saved.swap_remove(0).name, Source::Default);
     }
 
     let (target, name) = match settings.target()? {
@@ -66,7 +66,7 @@ pub fn place(command: &[OsString], priority: Option<i32>, options: &Options) -> 
     if !is_fixed {
         let mut known = choice.map_or_else(|| nodes::places(&mut settings, &[]), Ok)?;
         known.retain(|node| !is_provided(node));
-        known.sort_by_key(|(_, other)| *other != name);
+        known.sort_by_key(|NamedNode { name: other, .. }| *other != name);
         is_fixed = known.is_empty();
         candidates = if is_fixed { candidates } else { known };
     }
@@ -96,7 +96,7 @@ pub fn choose(
 ) -> Result<Assignment, Failure> {
     let mut candidates = suitable(&settings.runtime(), nodes, &request)?;
     let Some(priority) = priority else {
-        let (place, name) = candidates.swap_remove(0);
+        let NamedNode { place, name } = candidates.swap_remove(0);
         return Ok(Assignment {
             target: Target::Node(place),
             name,

@@ -8,7 +8,7 @@ use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::Connection;
 use afield_dial::login::{Login, Refusal, Task};
 use afield_proto::client::{self, Purpose};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 
 use super::{apparmor, nodes, output, preflight, test_job};
@@ -62,7 +62,7 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
     let runtime = settings.runtime();
     let mut nodes = nodes::places(&mut settings, &[name.to_owned()])?;
     nodes.truncate(1);
-    let (place, name) = nodes
+    let NamedNode { place, name } = nodes
         .first()
         .ok_or_else(|| Failure::internal(format!("`{name}` provides no node")))?;
     preflight::log_in(&runtime, &nodes, preflight::Need::Required, options)?;

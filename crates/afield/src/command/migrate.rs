@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::proc::stat_field;
 use afield_linux::proc::ProcessTree;
 use afield_linux::{Pid, pidfd};
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::{Process, Progress};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{agents, client};
@@ -38,7 +38,10 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
     if let Some(place) = &place {
         preflight::log_in(
             &runtime,
-            &[(place.clone(), settings.on.value.clone())],
+            &[NamedNode {
+                place: place.clone(),
+                name: settings.on.value.clone(),
+            }],
             preflight::Need::Required,
             options,
         )?;

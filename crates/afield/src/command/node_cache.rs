@@ -134,7 +134,7 @@ impl Reason {
 /// Removes what this home has stored on `nodes`.
 pub fn purge(settings: &Settings, nodes: &[NamedNode], options: &Options) -> Result<(), Failure> {
     let runtime = settings.runtime();
-    for node @ (_, name) in nodes {
+    for node @ NamedNode { name, .. } in nodes {
         if node_list::disconnect(settings, std::slice::from_ref(node))? {
             return Err(Failure::internal(format!(
                 "jobs are running on node {name} (see `afield ps`): end or move them first"
@@ -148,7 +148,7 @@ pub fn purge(settings: &Settings, nodes: &[NamedNode], options: &Options) -> Res
         super::recover::end_idle_sessions(settings, node, options);
     }
     node_list::disconnect(settings, nodes)?;
-    for node @ (place, name) in nodes {
+    for node @ NamedNode { place, name } in nodes {
         let failed = |why: String| Failure::internal(format!("cannot purge node {name}: {why}"));
         let attempt = || {
             let report = doctor::run_task(place, name, &runtime, Task::Purge(home));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use afield_dial::trust;
 use afield_proto::agents;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_text::counted;
 
 use super::links::bytes;

@@ -10,7 +10,7 @@ use afield_link::invitation::{self, Invitation};
 use afield_link::secure::Identity;
 use afield_proto::agents::{self, Management};
 use afield_proto::client;
-use afield_proto::place::{NamedNode, Place, is_address, is_ssh};
+use afield_proto::place::{NamedNode, is_address, is_ssh};
 use afield_proto::text::strip_os_error_codes;
 use afield_view::Access;
 
@@ -338,7 +338,7 @@ pub fn disconnect(settings: &Settings, nodes: &[NamedNode]) -> Result<bool, Fail
     })?;
     Ok(in_use
         .iter()
-        .any(|(place, name)| agents::is_among(nodes, place, name)))
+        .any(|NamedNode { place, name }| agents::is_among(nodes, place, name)))
 }
 
 /// Runs `action` for each node that `pattern` stands for. A failure does not keep it from the other nodes.

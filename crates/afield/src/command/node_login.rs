@@ -2,7 +2,7 @@
 
 use afield_proto::agents::{self, Management};
 use afield_proto::client;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_proto::ssh::connect_on_terminal;
 
 use super::{nodes, output};
@@ -14,7 +14,7 @@ pub fn log_in(name: &str, options: &Options) -> Result<(), Failure> {
     let runtime = settings.runtime();
     runtime.prepare()?;
 
-    for (place, name) in nodes::places(&mut settings, &[name.to_owned()])? {
+    for NamedNode { place, name } in nodes::places(&mut settings, &[name.to_owned()])? {
         let outcome = match &place {
             // The agent finds the new master connection by itself.
             Place::Ssh(url, _) if connect_on_terminal(url, &runtime.ssh_connection(url)) => {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::client;
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
 use afield_view::volumes::{is_orphaned, project_of};

@@ -56,7 +56,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
         .saturating_sub(began.elapsed())
         .max(agents::LATE_QUERY_TIME);
     let ask_more = || caches_and_devices(&runtime, &places, &states, time_left);
-    let declared = |((place, _), state): (&NamedNode, &NodeState)| match place {
+    let declared = |(NamedNode { place, .. }, state): (&NamedNode, &NodeState)| match place {
         Place::Shell(shell) if state.is_on_demand => shell.declared_cpus().unwrap_or(1),
         _ => 0,
     };
@@ -177,9 +177,12 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<NamedNode
             Err(ConfigError::Untrusted { .. }) if names.is_empty() => {}
             Ok(Target::Home) => return Err(Failure::internal("`home` is this machine, not a node")),
             Ok(target) => {
-                for (place, name) in target.places(&name) {
-                    if places.iter().all(|(other, _)| *other != place) {
-                        places.push((place, name));
+                for NamedNode { place, name } in target.places(&name) {
+                    if places
+                        .iter()
+                        .all(|NamedNode { place: other, .. }| *other != place)
+                    {
+                        places.push(NamedNode { place, name });
                     }
                 }
             }
@@ -234,7 +237,7 @@ pub fn resolve_any(options: &mut Options) -> Result<(), Failure> {
             .then(power(one).total_cmp(&power(other)))
     });
 
-    let (_, name) = best.map(|(_, node)| node).or(provided.first()).ok_or_else(|| {
+    let NamedNode { name, .. } = best.map(|(_, node)| node).or(provided.first()).ok_or_else(|| {
         Failure::internal(format!(
             "no {subject} takes jobs now (see `afield nodes`); `--on home` uses this machine"
         ))

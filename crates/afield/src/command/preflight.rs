@@ -166,7 +166,7 @@ pub fn ask(
     let states = client::nodes(runtime, nodes.clone(), time_max)?;
 
     let was_slow = began.elapsed() > OPTIONAL_TIME_MAX / 2;
-    for ((place, name), state) in nodes.iter().zip(&states) {
+    for (NamedNode { place, name }, state) in nodes.iter().zip(&states) {
         if was_slow
             && state.load.is_err()
             && !state.needs_prompt

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use afield_link::devices::DeviceRequest;
 use afield_linux::Pid;
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::NamedNode;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_proto::{agents, client};
 use afield_text::counted;
@@ -157,13 +157,13 @@ pub fn wait(
             name: "home".to_owned(),
             devices: Vec::new(),
         }),
-        QueueStatus::Begin(Some((place, name))) => Ok(Turn {
+        QueueStatus::Begin(Some(NamedNode { place, name })) => Ok(Turn {
             target: Target::Node(place),
             name,
             devices: Vec::new(),
         }),
         QueueStatus::BeginWithDevices {
-            node: (place, name),
+            node: NamedNode { place, name },
             devices,
         } => Ok(Turn {
             target: Target::Node(place),

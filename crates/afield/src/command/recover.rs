@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use afield_link::undelivered::Leftovers;
 use afield_linux::Pid;
 use afield_proto::messages::Recovery;
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::NamedNode;
 use afield_proto::reports::{Process, State};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, print_notice};

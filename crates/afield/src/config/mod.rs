@@ -283,9 +283,15 @@ impl Target {
     pub fn places(self, name: &str) -> Vec<NamedNode> {
         match self {
             Self::Home => Vec::new(),
-            Self::Node(place) => vec![(place, name.to_owned())],
+            Self::Node(place) => vec![NamedNode {
+                place,
+                name: name.to_owned(),
+            }],
             Self::Any(place, count) => (1..=count)
-                .map(|instance| (place.instance(instance), format!("{name}.{instance}")))
+                .map(|instance| NamedNode {
+                    place: place.instance(instance),
+                    name: format!("{name}.{instance}"),
+                })
                 .collect(),
         }
     }
@@ -599,9 +605,9 @@ impl Settings {
         let mut nodes: Vec<NamedNode> = Vec::new();
         let mut loaded = None;
         let mut add = |name: &str, target: Target| {
-            for (place, name) in target.places(name) {
-                if nodes.iter().all(|(other, _)| *other != place) {
-                    nodes.push((place, name));
+            for NamedNode { place, name } in target.places(name) {
+                if nodes.iter().all(|NamedNode { place: other, .. }| *other != place) {
+                    nodes.push(NamedNode { place, name });
                 }
             }
         };

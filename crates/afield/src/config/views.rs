@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use afield_confine::grant::{Grant, variable};
 use afield_confine::paths::protection;
-use afield_proto::place::Place;
+use afield_proto::place::{NamedNode, Place};
 use afield_view::Rules;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,9 @@ impl Settings {
                 .target_among(name, &mut loaded)
                 .map(|target| target.places(name))
                 .unwrap_or_default();
-            places.iter().any(|(other, _)| is_same_node(place, other))
+            places
+                .iter()
+                .any(|NamedNode { place: other, .. }| is_same_node(place, other))
         })?;
         let paths = |paths: &[ConfiguredPath]| paths.iter().map(|path| path.0.clone()).collect();
         Some(Grant {

@@ -66,7 +66,7 @@ pub struct Loan {
     identities: Vec<Option<(u64, u64)>>,
     pub(crate) directories: Vec<Directory>,
     /// Home's user and group.
-    user: UserIds,
+    user: Option<UserIds>,
 }
 
 impl Lender {
@@ -94,11 +94,12 @@ impl Lender {
 
     /// Reserves volumes for the session that has the `former` loan. Unlike [`lend`](Self::lend), any thread may call this.
     pub fn lend_instead(&self, former: &Loan, volumes: &[NodeDirectory]) -> Result<Loan, SessionRefusal> {
-        if !former.is_replaceable() || !are_replaceable(volumes.iter()) {
+        let is_possible = former.is_replaceable() && are_replaceable(volumes.iter());
+        let Some(user) = former.user.filter(|_| is_possible) else {
             let why = "only volumes can take the place of volumes";
             return Err(SessionRefusal::Other(why.to_owned()));
-        }
-        self.lend_to(former.user, &DeviceRequest::default(), volumes)
+        };
+        self.lend_to(user, &DeviceRequest::default(), volumes)
     }
 
     fn lend_to(
@@ -113,7 +114,7 @@ impl Lender {
         }
 
         let mut loan = self.lend_devices(devices, &[])?;
-        loan.user = user;
+        loan.user = Some(user);
         for request in requests {
             let directory = Directory::open(request, self);
             loan.directories

@@ -24,7 +24,7 @@ use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 19)]
+#[interface(name = "afield.node", version = 20)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -273,7 +273,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 16)]
+#[interface(name = "afield.home", version = 17)]
 pub trait Home {
     /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
     /// an errno.

@@ -10,7 +10,7 @@ use afield_linux::{Pid, proc};
 use afield_proto::activity::HOME;
 use afield_proto::agents;
 use afield_proto::client::{self, ClientError};
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::NamedNode;
 use afield_proto::queue::Change;
 use afield_proto::reports::{Link, NodeState, State};
 use afield_proto::runtime::RuntimeDir;

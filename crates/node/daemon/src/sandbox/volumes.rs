@@ -23,7 +23,7 @@ use afield_devices::{Loan, detach_volume, install_volumes};
 use afield_fuse_device::grafts::Graft;
 use afield_fuse_server::FuseServer;
 use afield_guests::contained::Channel;
-use afield_guests::sys::inodes::fuse_inode_of;
+use afield_guests::sys::inodes::{FuseInode, fuse_inode_of};
 use afield_guests::sys::process::wait_for_exit;
 use afield_linux::process::{close_all_but, exit};
 use afield_linux::{Errno, Pid, clone};
@@ -247,7 +247,7 @@ fn expire_path(
         };
         prefix.push(name);
         if !visited.contains(&prefix) {
-            let (_, directory) = fuse_inode_of(parent.as_fd()).ok_or(Errno::EXDEV)?;
+            let FuseInode { inode: directory, .. } = fuse_inode_of(parent.as_fd()).ok_or(Errno::EXDEV)?;
             let name = name.as_bytes().to_vec();
             tell(Progress::Expire { directory, name })?;
             visited.push(prefix.clone());
