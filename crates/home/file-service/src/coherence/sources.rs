@@ -240,7 +240,6 @@ impl Sources {
 
     /// Unsubscribes from all inodes.
     pub(super) fn clear(&mut self) {
-        self.backlog = Ok(Vec::new());
         for group in self.groups.values() {
             if let Err(errno) = sys::remove_all_marks(group.as_fd()) {
                 tracing::warn!("cannot remove the fanotify marks: {errno}");
