@@ -236,6 +236,9 @@ impl Grafts {
                 if is_graft(inode) || read.offset >> 32 == OFFSET_TAG {
                     return Some(Ok(table.list(listing, read.offset as u32 as usize)));
                 }
+                if read.offset == 0 {
+                    table.begin_listing(inode);
+                }
                 table.pending.insert(header.unique, Pending::Listing(listing));
                 None
             }
@@ -419,6 +422,14 @@ impl Table {
             entries.extend(record);
         }
         entries
+    }
+
+    /// Forgets which grafts' names home has listed in `directory`, since it may have removed them. If home has such a name, a listing
+    /// that another thread has not finished can show it twice.
+    fn begin_listing(&mut self, directory: u64) {
+        for &index in self.names.get(&directory).into_iter().flat_map(BTreeMap::values) {
+            self.grafts[index].1 = false;
+        }
     }
 
     /// Rewrites a `readdir` reply from home, so that the node's device and driver files replace home's
