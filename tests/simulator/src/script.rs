@@ -133,6 +133,9 @@ impl Plan {
             for script in &mut second.scripts[..NODES * GUESTS] {
                 *script = lockers::script(&mut random, second.has_record_locks);
             }
+            // Lockers create the files again that stand for tasks, so natively too a task could be claimed twice.
+            let is_claim = |call: &Call| matches!(call, Call::Section(calls) if matches!(calls.last(), Some(Call::Token(_))));
+            second.scripts[NODES * GUESTS].retain(|call| !is_claim(call));
             second.intrusion = None;
         }
         if seed % 7 > 4 {
