@@ -490,7 +490,7 @@ pub enum AgentCommand {
 
 #[derive(Debug, Default, Args)]
 pub struct AgentRun {
-    /// Exit after this idle time; 0: never [default: 600, or 10 hours with nodes by ssh]
+    /// Exit after this idle time; 0: never [default: 600; ssh: 10 h]
     #[arg(long, value_name = "SECONDS")]
     pub idle_seconds_max: Option<u64>,
     /// Request-handling threads per link [default: 4]

@@ -84,7 +84,8 @@ fn marks(arena: &Arena) -> usize {
     let texts = descriptors
         .flatten()
         .filter_map(|entry| fs::read_to_string(entry.path()).ok());
-    texts.map(|text| text.matches("notify ").count()).sum()
+    let count = |text: String| text.matches("fanotify ino:").count() + text.matches("inotify wd:").count();
+    texts.map(count).sum()
 }
 
 #[test]

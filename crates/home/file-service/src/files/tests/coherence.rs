@@ -187,7 +187,8 @@ fn is_open(path: &std::path::Path) -> bool {
 fn a_rest_closes_all_files_and_withdraws_those_that_are_gone_afterwards() {
     let client = caching_client();
     run_external(&client, "mkdir d; echo kept > d/kept; echo moved > moved");
-    let (kept, moved) = (client.inode("d/kept"), client.inode("moved"));
+    let kept = client.lookup(client.inode("d"), "kept").unwrap().inode;
+    let moved = client.inode("moved");
     let handle = client.open(kept, libc::O_RDONLY).unwrap().handle;
     client.open(moved, libc::O_RDONLY).unwrap();
 
