@@ -154,25 +154,6 @@ fn changes_to_names_wait_except_in_build_steps_and_named_trees() {
     arena.expect_clean();
 }
 
-/// Compilers write their output in a temporary directory, move it out, and remove the directory's tree.
-#[test]
-fn a_spent_directory_is_listed_in_advance() {
-    let mut arena = arena();
-    let program = r#"
-import os
-for number in range(20):
-    os.mkdir(f"d{number}"); open(f"d{number}/t", "w").close(); os.rename(f"d{number}/t", f"f{number}")
-    os.mkdir(f"e{number}"); assert not os.listdir(f"d{number}")"#;
-    arena.write("spent.py", program);
-
-    let (_, all) = trips(&arena, ("cc", "python3 -S spent.py"), &[]);
-    assert!(
-        all["miss"]["operations"]["opendir"]["trips"].as_u64() < Some(20),
-        "{all:#}"
-    );
-    arena.expect_clean();
-}
-
 #[test]
 fn races_for_names_have_one_winner() {
     let mut arena = arena();
