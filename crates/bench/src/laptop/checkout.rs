@@ -19,7 +19,7 @@ use crate::testbed::{run, run_on_terminal};
 pub const COMMIT: &str =
     "git add -Af && git -c gc.auto=0 -c user.name=bench -c user.email=bench@example.invalid commit -qm bench";
 
-/// What one command has cost.
+/// The cost of one command.
 #[derive(Debug, Clone, Copy)]
 pub struct Cost {
     pub milliseconds: f64,

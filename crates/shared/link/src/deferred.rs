@@ -103,7 +103,7 @@ pub struct LinkSource {
     pub number: u64,
     /// The [mount](crate::post_op::MOUNT) of the directories in which the file may be linked.
     pub mount: u8,
-    /// Whether home has no room for more until the node returns its sources.
+    /// Whether home has no capacity for more until the node returns its sources.
     pub is_last: bool,
 }
 

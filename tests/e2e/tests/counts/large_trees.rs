@@ -147,7 +147,7 @@ fn jobs_that_do_not_walk_are_not_sent_the_tree() {
     });
 }
 
-/// The tree has more files than the kernel's queue has room for events.
+/// The tree has more files than the kernel's queue holds events.
 #[test]
 fn a_search_at_home_leaves_the_tree_cached() {
     with_tree("python3 make.py 100 180", |arena| {

@@ -65,7 +65,7 @@ impl Rest {
         let Some((link, time_max)) = self.terms(session) else {
             return Ok(());
         };
-        // Whoever is about to wake the session has a reference before it takes the lock.
+        // A thread that is about to wake the session has a reference before it takes the lock.
         let mut state = self.state.lock();
         let is_used = session.deaths.guest_count() > 0 || session.export.confinement().is_borrowed(session);
         link.set_redials(is_used);

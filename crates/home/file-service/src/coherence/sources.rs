@@ -112,7 +112,7 @@ pub(super) struct Sources {
     groups: HashMap<Option<[u8; 8]>, OwnedFd>,
     inotify: Option<Inotify>,
     buffer: Vec<u8>,
-    /// What [`make_room`](Self::make_room) has taken from the queues.
+    /// The events that [`make_room`](Self::make_room) has taken from the queues.
     backlog: Result<Vec<Event>>,
     /// Number of events that the last [`read`](Self::read) has returned.
     last_count: usize,

@@ -1,7 +1,7 @@
 //! Closes all descriptors while a node has no guests, so that home's file systems can be unmounted and removed files freed.
 //!
 //! The node keeps its caches and handles, and the marks keep reporting changes. A descriptor that may not normally be evicted is opened
-//! again before the next guest starts. If its name no longer leads to the file, the node is told to drop the file instead.
+//! again before the next guest starts. If its name no longer leads to the file, the node's copy is invalidated instead.
 
 use std::sync::{Arc, Weak};
 
@@ -10,7 +10,7 @@ use afield_link::invalidation::Change;
 use super::FileService;
 use super::inodes::Inode;
 
-/// What [`FileService::wake`] has to open again.
+/// The files that [`FileService::wake`] has to open again.
 #[derive(Debug, Default)]
 pub struct ReleasedFiles {
     /// The inodes that the node can use without looking up a name.

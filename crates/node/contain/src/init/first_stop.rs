@@ -19,7 +19,7 @@ enum State {
     },
 }
 
-/// What init has to do once the deputy has continued.
+/// The action that init takes once the deputy has continued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Release {
     Nothing,

@@ -87,7 +87,7 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the link sources if home would otherwise have no room for the ones that follow this link.
+    /// Returns the link sources if home would otherwise have no capacity for the ones that follow this link.
     pub(super) fn make_room_for_sources(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let LinkRequest { old_inode } = exchange.request.record().ok()?;
         let sources = self.caches.sources.make_room(old_inode)?;

@@ -100,7 +100,7 @@ pub(crate) struct Fetch {
     pieces: Range<u64>,
 }
 
-/// What to get ahead of a read.
+/// The data to get ahead of a read.
 #[derive(Debug, Default)]
 pub(crate) struct Ahead {
     /// The chunks that a sequential reader is about to need in memory.

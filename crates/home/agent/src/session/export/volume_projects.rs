@@ -1,6 +1,6 @@
 //! Tells a starting job which of its volumes are new, or were made for another directory.
 //!
-//! A session's volumes are mounted anew once a directory above one has been replaced, so only the first job after that
+//! A session's volumes are mounted again once a directory above one has been replaced, so only the first job after that
 //! waits for the node.
 //!
 //! A volume records the inode number and birth time of the directory above it. Without birth times, as on

@@ -12,7 +12,7 @@ use crate::files::prefetch::order::Entries;
 /// Maximum number of names of subdirectories, and of changed inodes. At this limit, all are forgotten.
 const RECORDS_MAX: usize = 1 << 17;
 
-/// What the node has been sent of a directory since its last change.
+/// The parts of a directory that the node has been sent since its last change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Sent {
     #[default]
