@@ -228,6 +228,7 @@ fn describe_folder(folder: &Path, target: OsString) -> Volume {
         target,
         source: folder.join(DATA).into(),
         bytes: 0,
+        is_empty: fs::read_dir(folder.join(DATA)).is_ok_and(|mut entries| entries.next().is_none()),
         problem: project.as_ref().err().map(ToString::to_string),
         project: project.unwrap_or_default(),
     }

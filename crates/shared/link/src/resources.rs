@@ -85,6 +85,8 @@ pub struct Volume {
     pub source: OsString,
     /// Disk space in use.
     pub bytes: u64,
+    /// Whether it is known to have no entry at all.
+    pub is_empty: bool,
     /// Why `bytes` is incomplete, or the volume unusable.
     pub problem: Option<String>,
     /// `None` until a job has [claimed](VolumeRequest::Claim) the volume.
@@ -108,7 +110,7 @@ pub enum VolumeRequest {
     /// Removes the volume with this [target](Volume::target).
     Remove(OsString),
     /// Records the project of each of these volumes that is empty or has none. Returns them without sizes, and the new
-    /// ones without a project. If any is new, the other volumes of these projects follow.
+    /// ones without a project. The home's other volumes follow.
     Claim(Vec<(OsString, Project)>),
     /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must be empty.
     Adopt {

@@ -15,7 +15,7 @@ const PROJECT: &str = "project";
 
 impl Volumes {
     pub(super) fn claim(&self, claims: &[(OsString, Project)]) -> Result<Vec<Volume>, VolumeError> {
-        let (mut volumes, mut newcomers) = (Vec::new(), Vec::new());
+        let mut volumes = Vec::new();
         for (target, project) in claims.iter().take(DIRECTORIES_MAX) {
             let folder = self.folder(target.as_ref());
             let recorded = read(&folder)?;
@@ -29,17 +29,13 @@ impl Volumes {
             }
 
             let mut volume = describe_folder(&folder, target.clone());
-            newcomers.extend(volume.project.take_if(|_| is_new));
+            volume.project.take_if(|_| is_new);
             volumes.push(volume);
-        }
-        if newcomers.is_empty() {
-            return Ok(volumes);
         }
 
         // Other volumes that are damaged do not concern this job.
         for folder in self.folders()? {
-            if let (Ok(Some(project)), Ok((_, target))) = (read(&folder), read_record(&folder))
-                && newcomers.contains(&project)
+            if let (Ok(Some(_)), Ok((_, target))) = (read(&folder), read_record(&folder))
                 && volumes.iter().all(|volume| volume.target != target)
             {
                 volumes.push(describe_folder(&folder, target));
