@@ -196,13 +196,19 @@ pub struct NodeVolumes {
     #[arg(long, value_name = "PATH", num_args = 1.., group = "action")]
     pub copy: Vec<PathBuf>,
     /// With --copy: also replace files that are newer at home
-    #[arg(long, requires = "copy", conflicts_with_all = ["remove", "adopt", "json"])]
+    #[arg(long, requires = "copy", conflicts_with_all = ["remove", "adopt", "prune", "json"])]
     pub force: bool,
+    /// List the volumes whose project is gone, and ask whether to delete them
+    #[arg(long, group = "action")]
+    pub prune: bool,
+    /// With --prune: delete them without asking
+    #[arg(long, requires = "prune", conflicts_with_all = ["remove", "copy", "adopt", "json"])]
+    pub yes: bool,
     /// Give the volume at DIR to the project that is there now
     #[arg(long, value_name = "DIR", group = "action")]
     pub adopt: Option<PathBuf>,
     /// With --adopt: move the volume from this former path
-    #[arg(long, value_name = "DIR", requires = "adopt", conflicts_with_all = ["remove", "copy", "json"])]
+    #[arg(long, value_name = "DIR", requires = "adopt", conflicts_with_all = ["remove", "copy", "prune", "json"])]
     pub from: Option<PathBuf>,
     /// Print JSON
     #[arg(long, group = "action")]

@@ -77,6 +77,48 @@ impl<'a> Node<'a> {
             bytes(removed.first().map_or(0, |volume| volume.bytes))
         ))
     }
+
+    /// Removes the volumes whose project is gone, if the user agrees.
+    fn prune(&self, is_agreed: bool) -> Result<(), Failure> {
+        let name = &self.node.name;
+        let mut volumes = self.list()?;
+        volumes.retain(is_orphaned);
+        if volumes.is_empty() {
+            return output(&format!("every volume on node {name} still has its project\n"));
+        }
+
+        let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
+        output(&format!("{}{} in all\n", table(&volumes), bytes(total)))?;
+        let question = format!(
+            "A project also seems to be gone if its disk is not mounted, or if it is on another machine with your key.\n\
+             Delete these volumes from node {name}?"
+        );
+        let answer = if is_agreed { Some(true) } else { ask(&question)? };
+        match answer {
+            // The project may have returned while the question was open.
+            Some(true) => volumes
+                .iter()
+                .filter(|volume| is_orphaned(volume))
+                .try_for_each(|volume| self.remove(&volume.target)),
+            Some(false) => output("nothing was deleted\n"),
+            None => Err(Failure::internal(
+                "nothing was deleted, because there is no terminal to ask on: check this list, and add --yes",
+            )),
+        }
+    }
+}
+
+/// Returns whether the user agrees, or `None` without a terminal.
+fn ask(question: &str) -> Result<Option<bool>, Failure> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(None);
+    }
+
+    let mut answer = String::new();
+    write!(io::stderr(), "{question} (yes/no) ")
+        .and_then(|()| io::stdin().read_line(&mut answer))
+        .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
+    Ok(Some(matches!(answer.trim(), "yes" | "y")))
 }
 
 pub fn volumes(choice: &NodeVolumes, options: &Options) -> Result<u8, Failure> {
@@ -134,6 +176,9 @@ fn of_node(
             .iter()
             .try_for_each(|given| node.remove(node.listed(given)?.as_os_str()));
     }
+    if choice.prune {
+        return node.prune(choice.yes);
+    }
     if let Some(given) = &choice.adopt {
         return node.adopt(&resources::target_of(given), choice.from.as_deref());
     }
@@ -153,18 +198,11 @@ pub fn purge(runtime: &RuntimeDir, node: &NamedNode, options: &Options) -> Resul
         return Ok(());
     }
 
-    let mut answer = String::new();
-    if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        write!(
-            io::stderr(),
-            "{}Delete these volumes from node {name}? (yes/no) ",
-            table(&volumes)
-        )
-        .and_then(|()| io::stdin().read_line(&mut answer))
-        .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
-    }
-    match answer.trim() {
-        "yes" | "y" => volumes.iter().try_for_each(|volume| node.remove(&volume.target)),
+    match ask(&format!(
+        "{}Delete these volumes from node {name}?",
+        table(&volumes)
+    ))? {
+        Some(true) => volumes.iter().try_for_each(|volume| node.remove(&volume.target)),
         _ => Err(Failure::internal(format!(
             "node {name} has volumes with your data: see `afield node volumes {name}`, and delete them with its --remove"
         ))),
@@ -192,7 +230,7 @@ fn table(volumes: &[Volume]) -> String {
         let problem = volume
             .problem
             .as_deref()
-            .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
+            .or(is_orphaned(volume).then_some("its project has been removed, moved or replaced"))
             .map(|why| format!(" ({})", printable(why)));
         rows.push([
             bytes(volume.bytes),

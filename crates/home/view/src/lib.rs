@@ -12,6 +12,7 @@ mod procfs;
 mod repositories;
 mod rules;
 mod temporary;
+pub mod told;
 pub mod volumes;
 
 use std::ffi::OsString;

@@ -1,6 +1,6 @@
 //! Tells whether a volume was made for the directory that is now above its path.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -19,11 +19,16 @@ pub fn project_of(target: &Path) -> io::Result<Project> {
     )
 }
 
+/// Identifies home's own directory at a volume's path, if it has one.
+pub fn hidden_directory(target: &Path) -> io::Result<Option<Project>> {
+    match identify(target, 0) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 fn identify(target: &Path, levels: u16) -> io::Result<Project> {
-    let path = target
-        .ancestors()
-        .nth(levels.into())
-        .ok_or(io::ErrorKind::NotFound)?;
+    let path = target.ancestors().nth(levels.into()).ok_or(ErrorKind::NotFound)?;
     let directory = path.metadata()?;
 
     // Directories such as `/tmp` and a container's root are no projects, and are new after each start.
@@ -46,11 +51,14 @@ fn identify(target: &Path, levels: u16) -> io::Result<Project> {
     })
 }
 
-/// Returns whether the directory for which a volume was made is no longer at its path.
+/// Returns whether the directory for which a volume was made is known to be no longer at its path.
 pub fn is_orphaned(volume: &Volume) -> bool {
-    volume.project.is_some_and(|recorded| {
-        !identify(volume.target.as_ref(), recorded.levels).is_ok_and(|current| current == recorded)
-    })
+    volume.project.is_some_and(
+        |recorded| match identify(volume.target.as_ref(), recorded.levels) {
+            Ok(current) => current != recorded,
+            Err(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
+        },
+    )
 }
 
 /// Returns the warning for the user of a volume that [is orphaned](is_orphaned).

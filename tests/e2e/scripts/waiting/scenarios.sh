@@ -40,6 +40,18 @@ a_job_stays_on_its_node() {
     ! has_logged ' move '
 }
 
+no_advice_owns_what_editors_change() {
+    echo 'set -C; until [ -e enough ]; do : > $1/$((i += 1)); done' > create
+    mkdir -p one/.git/objects other/.hg
+    on_terminal metadata 'sh create one/.git/objects' &
+    on_terminal checkout 'sh create other' &
+    for name in metadata checkout; do await grep -s 'mostly waits' $name >&2; done
+    touch enough
+    wait
+
+    ! grep -e --own -e --node-volume metadata checkout
+}
+
 a_waiting_job_names_a_remedy() {
     echo 'set -C; until [ -e enough ]; do : > $1/$((i += 1)); done' > create
     echo 'until [ -e enough ]; do sync create create create create; done' > flush

@@ -70,6 +70,31 @@ fn a_volume_knows_its_project() {
 }
 
 #[test]
+fn a_repeated_job_prints_only_its_own_output() {
+    scenario(Mode::EMBEDDED, "repeating");
+}
+
+#[test]
+fn cleaning_at_home_is_mentioned_once() {
+    scenario(Mode::EMBEDDED, "cleaning_at_home");
+}
+
+#[test]
+fn a_server_that_writes_behind_a_volume_is_reported() {
+    scenario(Mode::EMBEDDED, "server_at_home");
+}
+
+#[test]
+fn a_contained_job_is_warned_of_such_a_server() {
+    scenario(Mode::EMBEDDED, "server_at_home --contain");
+}
+
+#[test]
+fn volumes_of_removed_projects_are_pruned_on_request() {
+    scenario(Mode::EMBEDDED, "pruning");
+}
+
+#[test]
 fn files_are_copied_home_from_a_volume() {
     scenario(Mode::EMBEDDED, "copying");
 }

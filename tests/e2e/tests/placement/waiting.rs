@@ -27,6 +27,7 @@ macro_rules! scenarios {
 scenarios! {
     a_job_stays_on_its_node
     a_waiting_job_names_a_remedy
+    no_advice_owns_what_editors_change
     a_forced_move_is_announced_once
     a_summarized_job_gets_signals
     a_spread_process_follows_its_phases

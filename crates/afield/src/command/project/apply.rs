@@ -1,6 +1,7 @@
 //! Adds the options of an approved `afield.toml` to those of `afield run`.
 //!
 //! The user's options and settings always win. A message names whatever yields, because the job then sees other files.
+//! It is not repeated while the project's jobs leave out the same things.
 //!
 //! | with | left out |
 //! |---|---|
@@ -11,6 +12,7 @@
 //! | `--no-network`, or a restricted node without `network` | the ports |
 //! | a port that is in use at home, as by the project's previous job | that port of `publish` |
 
+use std::cell::RefCell;
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
@@ -22,6 +24,7 @@ use afield_deputy::run::program;
 use afield_link::resources::NodeDirectory;
 use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
+use afield_view::told::Told;
 
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
@@ -60,13 +63,16 @@ pub fn apply(run: &mut Run, common: &Options) -> Result<(), Failure> {
         ..common.clone()
     };
     let settings = Settings::load(&options)?;
-    Merger {
+    let mut merger = Merger {
         run,
         file,
         settings,
         options,
-    }
-    .merge(&directory)
+        notes: RefCell::default(),
+    };
+    let result = merger.merge(&directory);
+    merger.print_notes();
+    result
 }
 
 /// Returns whether this command becomes part of a job that already has its options.
@@ -80,10 +86,11 @@ struct Merger<'a> {
     /// These two are without the file's additions.
     settings: Settings,
     options: Options,
+    notes: RefCell<Vec<String>>,
 }
 
 impl Merger<'_> {
-    fn merge(mut self, directory: &Path) -> Result<(), Failure> {
+    fn merge(&mut self, directory: &Path) -> Result<(), Failure> {
         let on = &self.settings.on;
         let may_leave =
             self.is_queued() || self.settings.spread.value || !self.run.view.devices.request().is_empty();
@@ -92,9 +99,9 @@ impl Merger<'_> {
         }
 
         match (self.file.approval(&self.settings)?, self.conflict()) {
-            (Approval::Missing, _) => self.note("ignored until you approve it with `afield init`"),
+            (Approval::Missing, _) => self.warn("ignored until you approve it with `afield init`"),
             (Approval::Outdated, _) => {
-                self.note("has changed, and is ignored until you approve it with `afield init`")
+                self.warn("has changed, and is ignored until you approve it with `afield init`")
             }
             (Approval::Valid, Some(option)) => self.note(format!("ignored because of {option}")),
             (Approval::Valid, None) => {
@@ -107,9 +114,21 @@ impl Merger<'_> {
         Ok(())
     }
 
+    /// Says in every job, even a quiet one, why it may see other files than the user expects.
+    fn warn(&self, text: impl Display) {
+        print_notice(printable(&format!("{}: {text}", self.file.name())));
+    }
+
     fn note(&self, text: impl Display) {
+        self.notes.borrow_mut().push(text.to_string());
+    }
+
+    fn print_notes(&self) {
         if !self.run.reports.quiet {
-            print_notice(printable(&format!("{}: {text}", self.file.name())));
+            let told = Told::new(&self.settings.state);
+            for text in told.news(&self.file.name(), self.notes.take()) {
+                self.warn(text);
+            }
         }
     }
 

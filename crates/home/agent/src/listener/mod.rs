@@ -24,6 +24,7 @@ use afield_proto::place::Place;
 use afield_proto::reports::{NodeStatus, Status};
 use afield_sync::Mutex;
 use afield_view::View;
+use afield_view::told::Told;
 
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
@@ -32,7 +33,6 @@ use crate::placement::advice;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::{Supervisor, SupervisorOptions};
-use crate::session::export::node_directories;
 use crate::session::{Session, start};
 use crate::stats::{measure, now_ms};
 use crate::threads::small_thread;
@@ -568,9 +568,10 @@ impl Listener {
                     return refuse(format!("--checkpoint-every cannot save this job: {why}"));
                 }
 
-                node_directories::hidden_files(&request.view)
-                    .chain(session.export.volume_notices())
-                    .try_for_each(|text| tell(ToDeputy::Notice(text)))?;
+                let told = Told::new(&self.connections.options.state);
+                for text in session.export.directory_notices(&request.view, &told) {
+                    tell(ToDeputy::Notice(text))?;
+                }
                 let supervisor = jailer
                     .clone()
                     .or_else(|| self.migrator.supervisors.get(request.supervisor?));

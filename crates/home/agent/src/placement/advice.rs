@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -40,6 +40,9 @@ const INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Longer arguments of the program are left out of the suggested command.
 const ARGUMENT_BYTES_MAX: usize = 100;
+
+/// The directories of version control tools and editors.
+const METADATA: [&str; 7] = [".git", ".hg", ".jj", ".sl", ".svn", ".idea", ".vscode"];
 
 /// Watches a job that is about to start, until its first process leaves the node.
 pub(crate) fn watch(session: &Arc<Session>, job: &Arc<Job>, request: &RunRequest, disabled: Shortcuts) {
@@ -133,6 +136,7 @@ impl Adviser {
                 top => top.or(Some(tree)),
             }
         });
+        let owned = owned.filter(|tree| !is_changed_by_editors(job, tree));
         if let Some(tree) = owned.map(|tree| self.shown(tree)) {
             return Some(format!(
                 "to create, rename or remove files in {tree}; if nothing else changes that directory, {}",
@@ -148,6 +152,7 @@ impl Adviser {
                     .ancestors()
                     .any(|above| is_temporary(above) && is_new(job, above))
                 && is_private(tree)
+                && !is_changed_by_editors(job, tree)
                 && !self.directory.starts_with(tree)
                 && tree.metadata().is_ok_and(|status| is_users(&status))
         });
@@ -240,6 +245,19 @@ fn could_hold(job: &Job, path: &Path) -> io::Result<bool> {
     Ok(is_users(&status)
         && allows_write_behind(&directory)
         && std::fs::read_dir(path)?.nth(NAMES_MAX).is_none())
+}
+
+/// Returns whether editors and prompts at home are likely to write in `tree`, as their `git status` does in `.git`.
+fn is_changed_by_editors(job: &Job, tree: &Path) -> bool {
+    let is_metadata = |part: Component<'_>| METADATA.iter().any(|name| part.as_os_str() == *name);
+    let has_metadata = || {
+        METADATA
+            .iter()
+            .any(|name| tree.join(name).symlink_metadata().is_ok())
+    };
+
+    // Nobody has opened a repository that the job is still making.
+    tree.components().any(is_metadata) || has_metadata() && !is_new(job, tree)
 }
 
 /// Returns whether a name looks like one from `mktemp` or a library's equivalent, which differs in the next run.

@@ -18,6 +18,7 @@ use afield_sync::{Mutex, rank};
 use afield_view::ShownDenials;
 
 use super::refusals::Refusals;
+use super::servers::ServerUse;
 use super::supervisor::Supervisor;
 use crate::stats::now_ms;
 use crate::stats::waits::Waits;
@@ -58,6 +59,8 @@ pub struct Job {
     pub(crate) native_first: OnceLock<NativeFirst>,
     /// Whether the user knows that it maps a file together with another machine.
     pub(crate) has_mapping_warning: AtomicBool,
+    /// Set once a job with directories of the node has connected to a server at home.
+    pub(crate) server_use: OnceLock<ServerUse>,
 }
 
 /// Shows a message for a job whose first process has moved home, and keeps that process from exiting with 0. Returns false
@@ -107,6 +110,7 @@ impl Job {
             homecomings: AtomicUsize::new(0),
             native_first: OnceLock::new(),
             has_mapping_warning: AtomicBool::new(false),
+            server_use: OnceLock::new(),
         })
     }
 

@@ -12,6 +12,7 @@ pub(crate) mod lock_keeper;
 pub(crate) mod placeholders;
 pub(crate) mod refusals;
 pub(crate) mod runner;
+pub(crate) mod servers;
 pub(crate) mod status;
 pub(crate) mod supervisor;
 pub(crate) mod undo;

@@ -11,6 +11,7 @@ use afield_streams::backlog::Disposition;
 
 use super::{Calls, home_calls};
 use crate::process::deputies::DeputyEntry;
+use crate::process::servers::ServerUse;
 use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
 use crate::session::guests::pending::Outstanding;
@@ -114,6 +115,14 @@ impl Calls {
         }
         if number == nr::INOTIFY_ADD_WATCH {
             self.export.files().cache.watch(header.arguments[2].get() as u32);
+        }
+
+        // The deputy rejects a malformed call.
+        if number == nr::CONNECT
+            && let Ok([address]) = wire::decode_buffers(header.buffers.get(), call.data).as_deref()
+            && let Some(server) = ServerUse::of(address.data, &self.export.resources())
+        {
+            deputy.job_record.server_use.get_or_init(|| server);
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ use crate::session::guests::channels::Channels;
 use crate::session::parts::PartRef;
 use crate::session::peers::Located;
 use crate::session::reports::refusals::name_refusals;
+use crate::threads::small_thread;
 
 /// The exit of a spread job's program, which its supervisor has yet to learn of. No later frame depends on it.
 #[derive(Debug)]
@@ -136,6 +137,10 @@ impl Deaths {
         self.drains().reassign_files(&deputy);
         // The deputy may have been killed just now.
         self.drains().exited(&self.link, self.export.files(), pid, status);
+        if pid == deputy.job && deputy.job_record.server_use.get().is_some() {
+            self.dismiss_after_warnings(&deputy, status);
+            return Ok(());
+        }
         if supervisor.is_none() {
             return dismiss(self.guests.channels(), &deputy, status);
         }
@@ -149,6 +154,33 @@ impl Deaths {
             children,
         });
         Ok(())
+    }
+
+    /// Lets a job that has used a server at home exit. Finding its warnings can take long, so a thread does that.
+    fn dismiss_after_warnings(&self, first: &Arc<DeputyEntry>, status: i32) {
+        let (guests, deputy) = (Arc::clone(&self.guests), Arc::clone(first));
+        let finish = move || {
+            let channels = guests.channels();
+            for text in deputy
+                .job_record
+                .server_use
+                .get()
+                .iter()
+                .flat_map(|it| it.warnings())
+            {
+                guests.end_on_error(channels.tell(&deputy, &ToDeputy::Notice(text)));
+            }
+            guests.end_on_error(dismiss(channels, &deputy, status));
+            channels.send_queued();
+            guests.serving().finish();
+        };
+
+        // The session's end waits for this as for a file request.
+        self.guests.serving().begin();
+        if let Err(error) = small_thread("servers").spawn(finish.clone()) {
+            debug!("no thread for a job's warnings: {error}");
+            finish();
+        }
     }
 
     /// Reports the queued exits to the supervisors, and then lets their deputies exit.

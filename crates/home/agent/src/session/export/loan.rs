@@ -9,12 +9,14 @@ use afield_view::View;
 
 use super::Export;
 use super::node_directories::Stamp;
+use super::unused_volumes::UnusedVolumes;
 
 #[derive(Debug, Default)]
 pub(crate) struct Loan {
     /// Held during a renewal, so that jobs which start together replace the volumes once.
     renewing: Mutex<(), rank::SessionTask>,
     state: Mutex<State>,
+    pub(super) unused: UnusedVolumes,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +44,7 @@ impl Loan {
         Self {
             renewing: Mutex::default(),
             state: Mutex::new(State::new(view)),
+            unused: UnusedVolumes::default(),
         }
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod delegation;
 pub(crate) mod loan;
 mod mounts;
 pub(crate) mod node_directories;
+mod unused_volumes;
 mod volume_projects;
 
 use std::sync::Arc;

@@ -50,30 +50,27 @@ impl Stamp {
     }
 }
 
-/// Returns a message for each directory of the node that hides files of home, or keeps the job from creating some.
-pub(crate) fn hidden_files(view: &View) -> impl Iterator<Item = String> {
-    view.resources.directories.iter().filter_map(|directory| {
-        let path = directory.target();
-        // A path such as /data/sets mirrors the node's, and the user could not create its parent anyway.
-        let missing = path
-            .ancestors()
-            .skip(1)
-            .take_while(|above| !above.exists())
-            .last();
-        let is_writable = |above: &Path| rustix::fs::access(above, rustix::fs::Access::WRITE_OK).is_ok();
-        if missing.and_then(Path::parent).is_some_and(is_writable) {
-            let parent = presentable(&path.parent()?.to_string_lossy());
-            return Some(format!(
-                "{parent} does not exist at home, so it is read-only; create it first if the job writes there"
-            ));
-        }
+/// Returns a message if a directory of the node at `path` hides files of home, or keeps the job from creating some.
+pub(super) fn hidden_files(path: &Path) -> Option<String> {
+    // A path such as /data/sets mirrors the node's, and the user could not create its parent anyway.
+    let missing = path
+        .ancestors()
+        .skip(1)
+        .take_while(|above| !above.exists())
+        .last();
+    let is_writable = |above: &Path| rustix::fs::access(above, rustix::fs::Access::WRITE_OK).is_ok();
+    if missing.and_then(Path::parent).is_some_and(is_writable) {
+        let parent = presentable(&path.parent()?.to_string_lossy());
+        return Some(format!(
+            "{parent} does not exist at home, so it is read-only; create it first if the job writes there"
+        ));
+    }
 
-        let has_files = path
-            .read_dir()
-            .map_or(path.exists(), |mut entries| entries.next().is_some());
-        let path = presentable(&path.to_string_lossy());
-        has_files.then(|| format!("the job sees the node's files in {path}, not those that home has there"))
-    })
+    let has_files = path
+        .read_dir()
+        .map_or(path.exists(), |mut entries| entries.next().is_some());
+    let path = presentable(&path.to_string_lossy());
+    has_files.then(|| format!("the job sees the node's files in {path}, not those that home has there"))
 }
 
 /// Fails if a forwarded call has a path that leads to hidden files. The node keeps such calls to itself, unless the path

@@ -1,7 +1,7 @@
-//! Tells a starting job which of its volumes are new, or were made for another directory.
+//! Tells a starting job which of its volumes are new, were made for another directory, or have outlasted home's.
 //!
-//! A session's volumes are mounted again once a directory above one has been replaced, so only the first job after that
-//! waits for the node.
+//! A session's volumes are mounted again once a directory above one has been replaced, so only the first job after that,
+//! or after the removal of home's directory, waits for the node.
 //!
 //! A volume records the inode number and birth time of the directory above it. Without birth times, as on
 //! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
@@ -13,22 +13,54 @@ use std::path::Path;
 use afield_link::resources::{Project, Volume, VolumeRequest};
 use afield_link::wire::presentable;
 use afield_text::{printable, shell_word};
-use afield_view::volumes::{is_orphaned, project_of, warning};
+use afield_view::View;
+use afield_view::told::Told;
+use afield_view::volumes::{hidden_directory, is_orphaned, project_of, warning};
+use tracing::debug;
 
-use super::Export;
+use super::{Export, node_directories, unused_volumes};
 
 impl Export {
-    pub(crate) fn volume_notices(&self) -> Vec<String> {
-        self.claim_volumes().unwrap_or_else(|error| {
-            let why = presentable(&error.to_string());
-            vec![format!(
-                "cannot tell for which directory the volumes on {} were made: {why}",
-                self.link.name()
-            )]
+    /// Returns what a job with this `view` has to say about the node's directories.
+    pub(crate) fn directory_notices(&self, view: &View, told: &Told) -> Vec<String> {
+        let node = self.link.name();
+        let mut notices = Vec::new();
+        for directory in &view.resources.directories {
+            let subject = format!("hidden {node} {}", directory.target().display());
+            let message = node_directories::hidden_files(directory.target());
+            notices.extend(told.news(&subject, Vec::from_iter(message)));
+        }
+
+        notices.extend(self.confinement.loan().unused.take_notice(told, node));
+        match self.claim_volumes(told) {
+            Ok(more) => notices.extend(more),
+            Err(error) => notices.push(format!(
+                "cannot tell for which directory the volumes on {node} were made: {}",
+                presentable(&error.to_string())
+            )),
+        }
+        notices
+    }
+
+    /// Remembers the directory that home now has behind a volume. Returns whether the one before is gone.
+    pub(crate) fn note_hidden_directory(&self, target: &Path, told: &Told) -> bool {
+        let compare = || {
+            let current = hidden_directory(target)?.map(|it| format!("{} {}", it.inode, it.birth_ns));
+            let current = Vec::from_iter(current);
+            let subject = format!("behind {} {}", self.link.name(), target.display());
+            let former = told.replace(&subject, &current).map_err(io::Error::other)?;
+            io::Result::Ok(!former.is_empty() && former != current)
+        };
+        compare().unwrap_or_else(|error| {
+            debug!(
+                "cannot tell whether {} has been removed: {error}",
+                target.display()
+            );
+            false
         })
     }
 
-    fn claim_volumes(&self) -> io::Result<Vec<String>> {
+    fn claim_volumes(&self, told: &Told) -> io::Result<Vec<String>> {
         let (loan, resources) = (self.confinement.loan(), self.resources());
         let claims = resources
             .directories
@@ -36,7 +68,11 @@ impl Export {
             .filter(|directory| directory.source.is_none())
             .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
             .collect::<io::Result<Vec<_>>>()?;
-        if claims.is_empty() || loan.owns_volumes() {
+        let targets = claims.iter().map(|(target, _)| target);
+        let removed: Vec<_> = targets
+            .filter(|target| self.note_hidden_directory(target.as_ref(), told))
+            .collect();
+        if claims.is_empty() || loan.owns_volumes() && removed.is_empty() {
             return Ok(Vec::new());
         }
 
@@ -49,7 +85,13 @@ impl Export {
                 .iter()
                 .find(|volume| volume.target == *target && volume.project.is_some())
             {
-                Some(volume) => warnings.extend(warning(volume, self.link.name())),
+                Some(volume) => match warning(volume, self.link.name()) {
+                    Some(text) => warnings.push(text),
+                    None if removed.contains(&target) && !volume.is_empty => {
+                        news.push(not_cleaned(target.as_ref(), self.link.name()));
+                    }
+                    None => {}
+                },
                 None => news.push(announcement(
                     target.as_ref(),
                     *project,
@@ -59,8 +101,24 @@ impl Export {
             }
         }
         loan.set_owns_volumes(warnings.is_empty());
+
+        let is_other = |volume: &Volume| claims.iter().all(|(target, _)| *target != volume.target);
+        unused_volumes::examine(
+            volumes.into_iter().filter(is_other).collect(),
+            loan,
+            &self.link,
+            told,
+        );
         Ok([warnings, news].concat())
     }
+}
+
+fn not_cleaned(target: &Path, node: &str) -> String {
+    let (path, node) = (shell_word(target), shell_word(node.as_ref()));
+    printable(&format!(
+        "{path} has been removed at home, but its volume on {node} still has files, which jobs use; \
+         to empty it too, run `afield node volumes {node} --remove {path}`"
+    ))
 }
 
 /// Announces a new volume, and names the one among `others` that the project had before it was renamed.
