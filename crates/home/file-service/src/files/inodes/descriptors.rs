@@ -1,8 +1,8 @@
 //! The cache of the inodes' `O_PATH` descriptors.
 //!
 //! The number of descriptors is bounded. The least recently used ones are closed and later reopened by parent
-//! directory and name. If the identity no longer matches, the result is `ESTALE`, which makes the kernel
-//! repeat the path lookup. An inode keeps its descriptor while it is open, or if the node itself removed its
+//! directory and name. If none of the known names leads to the inode any more, the result is `ESTALE`, which makes
+//! the kernel repeat the path lookup. An inode keeps its descriptor while it is open, or if the node itself removed its
 //! last name.
 //!
 //! NFS renames a removed file to `.nfsXXXX` while any descriptor refers to it, so that its directory cannot be
@@ -35,7 +35,13 @@ impl InodeTable {
             .store(self.clock.load(Ordering::Relaxed), Ordering::Relaxed);
         match inode.resident() {
             Some(descriptor) => Ok(descriptor),
-            None => credentials.as_service(|| self.reopen(self.chain.enter(Pid::NONE, credentials), inode)),
+            None => credentials.as_service(|| {
+                let layers = self.chain.enter(Pid::NONE, credentials);
+                match self.reopen(layers, inode) {
+                    Err(Errno::STALE) => self.reopen_by_other_name(layers, inode),
+                    result => result,
+                }
+            }),
         }
     }
 
@@ -47,23 +53,19 @@ impl InodeTable {
             return layers.stat(&descriptor.file);
         }
 
-        let found = match &*inode.location.lock() {
-            Some(place) => (place.parent, place.name.clone()),
-            None => return Err(Errno::STALE),
+        let by_name = || {
+            let (parent, name) = match &*inode.location.lock() {
+                Some(place) => (place.parent, place.name.clone()),
+                None => return Err(Errno::STALE),
+            };
+            let directory = self.descriptor(&self.get(parent)?, credentials)?;
+            credentials.as_service(|| layers.stat_entry(&directory.entry(&name)).map_err(gone_is_stale))
         };
-        let (parent, name) = found;
-        let parent = self.get(parent)?;
-        let directory = self.descriptor(&parent, credentials)?;
-        let stat =
-            credentials.as_service(|| layers.stat_entry(&directory.entry(&name)).map_err(gone_is_stale))?;
-        if inode.identity.matches(&stat) {
-            return Ok(stat);
-        }
-
-        // Another thread may have opened the inode just before its name was replaced.
-        match inode.resident() {
-            Some(descriptor) => layers.stat(&descriptor.file),
-            None => Err(Errno::STALE),
+        match by_name() {
+            Ok(stat) if inode.identity.matches(&stat) => Ok(stat),
+            // It may have another name, or another thread may have opened it just before its name was replaced.
+            Ok(_) | Err(Errno::STALE) => layers.stat(&self.descriptor(inode, credentials)?.file),
+            error => error,
         }
     }
 
@@ -281,6 +283,24 @@ impl InodeTable {
             descriptor = self.cache_descriptor(&next, opened);
         }
         Ok(descriptor)
+    }
+
+    /// Finds a file that has lost its latest name, as one in a package store does when an installed tree is removed.
+    fn reopen_by_other_name(&self, layers: Next<'_>, inode: &Inode) -> Result<Arc<PathDescriptor>> {
+        let names = inode.other_names.lock().to_vec();
+        let found = names
+            .iter()
+            .filter(|_| !inode.is_directory())
+            .find_map(|(parent, name)| {
+                let directory = self.reopen(layers, &self.get(*parent).ok()?).ok()?;
+                let file = layers.lookup(&directory.entry(name)).ok()?;
+                let is_same = inode.identity.matches(&layers.stat(&file).ok()?);
+                is_same.then_some((file, (*parent, &**name)))
+            });
+
+        let (file, place) = found.ok_or(Errno::STALE)?;
+        self.set_location(inode, Some(place));
+        Ok(self.cache_descriptor(inode, file))
     }
 }
 

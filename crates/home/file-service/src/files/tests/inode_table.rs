@@ -81,6 +81,34 @@ fn listing_costs_no_descriptors() {
 }
 
 #[test]
+fn a_file_is_found_under_an_earlier_name() {
+    let client = Client::new();
+    std::fs::write(client.path("stored"), "data").unwrap();
+    let inode = client.inode("stored");
+    let lose_latest_name = || {
+        std::fs::create_dir(client.path("tree")).unwrap();
+        std::fs::hard_link(client.path("stored"), client.path("tree/linked")).unwrap();
+        assert_eq!(
+            client.lookup(client.inode("tree"), "linked").unwrap().inode,
+            inode
+        );
+        client.service.tree.inodes.evict_all();
+        std::fs::remove_dir_all(client.path("tree")).unwrap();
+    };
+
+    lose_latest_name();
+    assert_eq!(client.attributes(inode).unwrap().size, 4);
+    lose_latest_name();
+    let open = client.open(inode, libc::O_RDONLY).unwrap();
+    client.release(inode, open.handle);
+
+    lose_latest_name();
+    std::fs::rename(client.path("stored"), client.path("moved")).unwrap();
+    std::fs::write(client.path("stored"), "another").unwrap();
+    assert_eq!(client.attributes(inode), Err(Errno::ESTALE));
+}
+
+#[test]
 fn descriptors_are_bounded_and_found_again() {
     let client = Client::with_budget(8);
     let mut directory = ROOT_INODE;
