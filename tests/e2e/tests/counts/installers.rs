@@ -74,6 +74,21 @@ fn links_from_a_store() {
 }
 
 #[test]
+fn links_after_home_has_removed_the_tree() {
+    let mut arena = arena();
+    for _ in 0..3 {
+        expect_waits(
+            &arena,
+            "exec python3 -S install.py link",
+            &["link", "mkdir"],
+            PACKAGES / 4,
+        );
+        arena.prepare("diff -r store tree && test -z \"$(find tree -type f ! -links 2)\" && rm -r tree");
+    }
+    arena.expect_clean();
+}
+
+#[test]
 fn lookups_in_a_hashed_store() {
     let mut arena = arena();
     arena

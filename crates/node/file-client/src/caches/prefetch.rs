@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenReply, open_reply_flag};
+use afield_abi::fuse::{Attributes, AttributesReply, OPEN_FOR_EXECUTION, Opcode, OpenReply, open_reply_flag};
 use afield_fuse_device::tables::{HashMap, HashSet};
 use afield_link::control::OPENED_REPORTED_MAX;
 use afield_link::invalidation::Change;
@@ -310,6 +310,17 @@ impl PrefetchCache {
         });
         back.extend(own.into_iter().map(HomeResource::Inode));
         back
+    }
+
+    /// Returns the attributes in a prefetched reply, which stays in the cache.
+    pub fn attributes(&self, inode: u64) -> Option<Attributes> {
+        let entry = self
+            .held
+            .get(self.numbers.get(&PrefetchKey::Attributes(inode))?)?;
+        let Payload::Answer(Ok(body)) = &entry.payload else {
+            return None;
+        };
+        Some(AttributesReply::read_from_bytes(body).ok()?.attributes)
     }
 
     /// Returns whether a negative lookup or an empty listing can be cached without evicting another entry.

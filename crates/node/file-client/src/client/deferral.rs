@@ -32,9 +32,9 @@
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, MakeDirectoryRequest,
-    OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, Rename2Request, RequestHeader, SetAttributesRequest,
-    open_reply_flag, set_flag,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, CREATE_SPARES, CreateRequest, EntryReply,
+    LinkRequest, MakeDirectoryRequest, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, Rename2Request,
+    RequestHeader, SetAttributesRequest, open_reply_flag, set_flag,
 };
 use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
@@ -307,8 +307,11 @@ impl Deferral<'_, '_> {
 
     fn link(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         let (directory, LinkRequest { old_inode: inode }) = (self.header.inode, self.request.record().ok()?);
+        // Each installation or removal at home changes the attributes of the store's files.
+        let prefetched = || self.client.caches.prefetched.attributes(inode);
         let mut attributes = self
             .known(inode)
+            .or_else(|| prefetched().filter(|_| !self.client.gate.is_behind()))
             .filter(|it| (1..LINKS_MAX).contains(&it.links))?;
         let mount = self.owns_name(name)?.mount();
         let is_held =
@@ -325,6 +328,7 @@ impl Deferral<'_, '_> {
         }
         let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
         attributes.links += 1;
+        attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
         caches.attributes.set(inode, &attributes, self.now);
         caches.holdings.set_name(directory, name, true);
         let is_cached = caches.kernel_cache.linked((directory, name), inode, connection);

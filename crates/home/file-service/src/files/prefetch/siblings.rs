@@ -71,6 +71,20 @@ pub(super) enum Query {
 /// The queries that may become habits.
 pub(super) const HABITS: [Query; 2] = [Query::Status, Query::Readable];
 
+/// Stands for the directory of all files that have had several names. Those of a package store change together, whenever a
+/// tree is installed or removed, but lie in hundreds of directories.
+const LINKED: u64 = 0;
+
+/// Returns the directory whose other files are probably queried along with `inode`.
+fn group_of(inode: &Inode) -> Option<u64> {
+    let is_linked = inode.other_names.lock().iter().next().is_some();
+    if is_linked && !inode.is_directory() {
+        Some(LINKED)
+    } else {
+        inode.parent()
+    }
+}
+
 /// Records a query of `inode`, and returns for how many of its siblings to answer it. Each attempt goes through the
 /// directory's inodes, so they get rarer until one is useful.
 fn window_after(scans: &mut Scans, key: &(u64, Visit), inode: u64, now: Instant) -> usize {
@@ -168,7 +182,7 @@ impl Prefetcher {
         mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let known = self.files.tree.inodes.get(inode).ok().filter(|_| self.siblings);
-        let Some(directory) = known.and_then(|inode| inode.parent()) else {
+        let Some(directory) = known.and_then(|inode| group_of(&inode)) else {
             return Ok(());
         };
 
@@ -182,7 +196,13 @@ impl Prefetcher {
         };
 
         // Use the inode table: opening the directory would be visible to watchers.
-        let mut new = self.files.tree.inodes.children(directory, usize::MAX);
+        let inodes = &self.files.tree.inodes;
+        let mut new = match directory {
+            LINKED => (inode.saturating_sub(FILES_MAX as u64)..inode.saturating_add(FILES_MAX as u64))
+                .filter_map(|id| inodes.get(id).ok().filter(|it| group_of(it) == Some(LINKED)))
+                .collect(),
+            _ => inodes.children(directory, usize::MAX),
+        };
         // IDs follow the order of the listing. The files from the queried one on are needed first.
         new.sort_unstable_by_key(|other| other.id.wrapping_sub(inode));
         if let Some(scan) = self.scans.lock().get(&key, now) {

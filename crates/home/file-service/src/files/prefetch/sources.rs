@@ -126,8 +126,10 @@ impl Prefetcher {
             linked.id.saturating_sub(window)..linked.id,
         );
         for id in after.chain(before.rev()) {
-            if !sources.contains(id) || is_repeated && id.wrapping_sub(linked.id) <= REPEATED_MAX {
-                round.send_source(id);
+            let is_due = !sources.contains(id) || is_repeated && id.wrapping_sub(linked.id) <= REPEATED_MAX;
+            // The node needs them for its reply, and has lost them if a link was made or removed at home.
+            if is_due && round.send_source(id) {
+                round.attributes(id);
             }
             if round.answers.payload.len() >= PAYLOAD_BYTES {
                 send(round.take_batch())?;
