@@ -14,6 +14,7 @@ mod doctor;
 mod explain;
 mod fallback;
 mod freeze;
+mod git;
 mod init;
 mod invite;
 mod jupyter;

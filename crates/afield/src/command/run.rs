@@ -109,6 +109,7 @@ pub fn run(
         Target::Any(place, count) => (place, count),
     };
     view::share_temporary(&settings, std::iter::once(&place))?;
+    super::git::cross_mount_points(&view.resources);
     let job = Job {
         containment: super::contain::settings(&place_name, &mut view, &settings, options)?,
         remedies: remedies(&view, &place, stay, &settings, options),

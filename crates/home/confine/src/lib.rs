@@ -37,3 +37,5 @@ pub mod program;
 mod repositories;
 pub mod requests;
 pub mod targets;
+
+pub use repositories::syntax::git as parse_git_configuration;

@@ -81,12 +81,35 @@ impl NodeDirectories {
             }
     }
 
+    /// Returns whether `name` is the last component of a directory's path.
+    pub(crate) fn has_name(&self, name: &[u8]) -> bool {
+        let name = Some(OsStr::from_bytes(name));
+        self.0.read().iter().any(|(top, _)| top.file_name() == name)
+    }
+
+    /// Returns the directory at whose very top a path ends. The arguments are those of [`route`](Self::route).
+    pub(crate) fn open_top(
+        &self,
+        tree: &Tree,
+        root: &Path,
+        path: &[u8],
+    ) -> io::Result<Option<(PathBuf, OwnedFd)>> {
+        let (_, end) = self.walk(tree, root, path, false)?;
+        let top = self.find(&end).filter(|(_, rest)| rest.as_os_str().is_empty());
+        top.map(|(file, _)| Ok((end.clone(), file.try_clone()?)))
+            .transpose()
+    }
+
     /// Resolves an absolute path of a guest whose root directory is `root`.
     pub(crate) fn route(&self, tree: &Tree, root: &Path, path: &[u8], follows: bool) -> Result<Route, Errno> {
-        if self.is_empty() {
-            return Ok(Route::Outside);
+        match self.is_empty() {
+            true => Ok(Route::Outside),
+            false => Ok(self.walk(tree, root, path, follows)?.0),
         }
+    }
 
+    /// Also returns the path at which the walk has ended.
+    fn walk(&self, tree: &Tree, root: &Path, path: &[u8], follows: bool) -> Result<(Route, PathBuf), Errno> {
         let (mut at, mut names, mut links) = (root.to_owned(), names_from_end(path), 0);
         let mut route = Route::Outside;
         while let Some(name) = names.pop() {
@@ -98,7 +121,7 @@ impl NodeDirectories {
             }
 
             let Ok(target) = self.read_link(tree, &at) else {
-                return Ok(Route::Inside { exists: false });
+                return Ok((Route::Inside { exists: false }, at));
             };
             if let Some(target) = target.filter(|_| follows || !names.is_empty()) {
                 links += 1;
@@ -118,7 +141,8 @@ impl NodeDirectories {
                 route = Route::Through(rest.into_os_string().into_vec());
             }
         }
-        Ok(self.find(&at).map_or(route, |_| Route::Inside { exists: true }))
+        let route = self.find(&at).map_or(route, |_| Route::Inside { exists: true });
+        Ok((route, at))
     }
 
     /// Returns the target of a known symbolic link. Fails if the node should have the file, and does not.

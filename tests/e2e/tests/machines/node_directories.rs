@@ -96,6 +96,52 @@ fn a_purge_asks_about_volumes() {
 }
 
 #[test]
+fn a_project_file_hides_no_tracked_files() {
+    require(&["git"]);
+    scenario(Mode::EMBEDDED, "tracked_files");
+}
+
+#[test]
+fn tracked_files_are_found_in_every_kind_of_index() {
+    require(&["git"]);
+    scenario(Mode::EMBEDDED, "index_formats");
+}
+
+#[test]
+fn a_project_file_hides_no_submodule() {
+    require(&["git"]);
+    scenario(Mode::EMBEDDED, "submodules");
+}
+
+#[test]
+fn git_finds_the_repository_from_a_volume() {
+    require(&["git"]);
+    scenario(Mode::EMBEDDED, "finding_repositories");
+}
+
+#[test]
+fn git_still_stops_at_homes_mount_points() {
+    require(&["git", "unshare"]);
+    scenario(Mode::EMBEDDED_ROOT, "with_own_mounts repositories_beyond_mounts");
+}
+
+#[test]
+fn no_volume_is_proposed_for_a_target_of_make() {
+    require(&["make"]);
+    scenario(Mode::EMBEDDED, "make_targets");
+}
+
+#[test]
+fn removing_a_volume_is_explained() {
+    scenario(Mode::EMBEDDED, "removing_volumes");
+}
+
+#[test]
+fn the_failure_of_cargo_clean_is_explained() {
+    scenario(Mode::EMBEDDED, "cargo_clean");
+}
+
+#[test]
 fn saved_directories_apply_to_every_job() {
     scenario(Mode::EMBEDDED, "saved");
 }

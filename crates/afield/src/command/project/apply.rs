@@ -23,6 +23,7 @@ use afield_link::resources::NodeDirectory;
 use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
 
+use super::tracked;
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
 use crate::command::{absolute, nested, view};
@@ -174,6 +175,7 @@ impl Merger<'_> {
         let mut view = view::rules_only(given, settings, directory)?;
         view.resources =
             resources::requested(&given.resources, settings.saved_directories(&settings.on.value))?;
+        let mut added = Vec::new();
         for entry in &project.volumes {
             let Some(target) = self.locate(entry.get_ref()) else {
                 continue;
@@ -191,9 +193,14 @@ impl Merger<'_> {
                 ));
             } else if !view.resources.directories.contains(&volume) {
                 self.check_program(&target)?;
-                self.run.view.resources.node_volume.push(target);
+                added.push(target);
             }
         }
+
+        for warning in tracked::check(&self.file, &added)? {
+            self.note(warning);
+        }
+        self.run.view.resources.node_volume.extend(added);
         Ok(())
     }
 

@@ -2,7 +2,9 @@
 
 mod apply;
 mod init;
+mod makefile;
 mod proposal;
+mod tracked;
 
 pub use apply::apply;
 pub use init::init;

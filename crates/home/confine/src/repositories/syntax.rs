@@ -11,7 +11,7 @@ fn without_byte_order_mark(text: &[u8]) -> &[u8] {
 }
 
 /// Parses the syntax of git-config(1). Keys are in lower case.
-pub(crate) fn git(text: &[u8]) -> Vec<Assignment> {
+pub fn git(text: &[u8]) -> Vec<Assignment> {
     let (mut rest, mut section, mut found) = (without_byte_order_mark(text), String::new(), Vec::new());
 
     loop {

@@ -13,6 +13,7 @@ use afield_guests::sys::{credentials, process};
 use afield_link::contain::Containment;
 use afield_link::wire::{Inherited, Spawn, SpawnError, plain_error};
 use afield_linux::Errno;
+use afield_linux::seccomp::Action;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::process::DumpableBehavior;
 use serde::{Deserialize, Serialize};
@@ -147,6 +148,7 @@ pub(super) fn prepare(
 struct FirstProcess {
     spawn: Spawn,
     filter: ContainedFilter,
+    has_directories: bool,
     threads_max: Option<u64>,
 }
 
@@ -200,6 +202,7 @@ impl FirstProcess {
         Ok(Self {
             spawn,
             filter,
+            has_directories: guest.has_directories,
             threads_max: terms.guests.map(|guests| u64::from(guests) * THREADS_PER_GUEST),
         })
     }
@@ -213,7 +216,12 @@ impl FirstProcess {
 
         // Until `execve`, a core dump would hold the session's memory.
         rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-        afield_linux::seccomp::listen(&self.filter.build())
+
+        let mut filter = self.filter.build();
+        if self.has_directories {
+            filter = afield_intercept::removals::intercept(filter, Action::Fail(Errno::ENOSYS));
+        }
+        afield_linux::seccomp::listen(&filter)
     }
 
     /// Like `execvp`.

@@ -1,0 +1,132 @@
+//! Finds the files that git tracks in some of a project's directories.
+//!
+//! The repositories that count are the project's, those between it and a directory, the directory's own, and the one that git's
+//! variables select. Paths are compared exactly, whatever `core.ignoreCase` says.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::repository::{Repository, is_top, top_above};
+use super::{GitError, at, index, malformed};
+
+/// The names of files that only make git keep a directory.
+const PLACEHOLDERS: [&str; 7] = [
+    ".gitkeep",
+    ".gitignore",
+    ".git-keep",
+    ".keep",
+    ".keepme",
+    ".empty",
+    ".placeholder",
+];
+
+/// An example of what git tracks in a directory, with its absolute path. Later variants matter more.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tracked {
+    Placeholder(PathBuf),
+    File(PathBuf),
+    /// It is the directory, or is in it. Or it contains the directory and is not checked out, so that its files are unknown.
+    Submodule(PathBuf),
+}
+
+/// Returns an answer for each of `directories`, which are absolute and have no symbolic links. Each index is read once.
+pub fn tracked_in(project: &Path, directories: &[PathBuf]) -> Result<Vec<Option<Tracked>>, GitError> {
+    let mut found = vec![None; directories.len()];
+    for repository in repositories(project, directories)? {
+        search(&repository, directories, &mut found)?;
+    }
+    Ok(found)
+}
+
+fn repositories(project: &Path, directories: &[PathBuf]) -> Result<Vec<Repository>, GitError> {
+    let mut tops = Vec::new();
+    for directory in directories {
+        let start = match directory.starts_with(project) {
+            true => project,
+            false => directory,
+        };
+        let inner = directory.ancestors().take_while(|above| *above != start);
+        tops.extend(inner.filter(|above| is_top(above)).chain(top_above(start)));
+    }
+    tops.sort();
+    tops.dedup();
+    tops.retain(|top| !is_planted(top));
+
+    let mut repositories = tops
+        .into_iter()
+        .map(Repository::at)
+        .collect::<Result<Vec<_>, _>>()?;
+    if !directories.is_empty() {
+        let working = std::env::current_dir().map_err(at(Path::new(".")))?;
+        let selected = Repository::of_environment(&working)?;
+        repositories.extend(selected.filter(|selected| !repositories.contains(selected)));
+    }
+    Ok(repositories)
+}
+
+/// Returns whether another user has made a repository of a shared directory such as `/tmp`. git refuses it, and it must stop no job.
+fn is_planted(top: &Path) -> bool {
+    let is_shared = top.metadata().is_ok_and(|it| it.mode() & libc::S_ISVTX != 0);
+    let marker = top.join(".git").symlink_metadata();
+    is_shared && marker.is_ok_and(|it| it.uid() != rustix::process::geteuid().as_raw())
+}
+
+fn search(
+    repository: &Repository,
+    directories: &[PathBuf],
+    found: &mut [Option<Tracked>],
+) -> Result<(), GitError> {
+    let tree = &repository.tree;
+    let mut wanted = Vec::new();
+    for (directory, found) in directories.iter().zip(found) {
+        if let Ok(inner) = directory.strip_prefix(tree) {
+            wanted.push((directory, inner.as_os_str().as_bytes(), found));
+        }
+    }
+    if wanted.is_empty() {
+        return Ok(());
+    }
+
+    let mut is_unlisted = false;
+    index::list(repository, |name, mode| {
+        let (name, is_sparse) = name.strip_suffix(b"/").map_or((name, false), |name| (name, true));
+        let path = || tree.join(OsStr::from_bytes(name));
+
+        for (directory, inner, found) in &mut wanted {
+            if is_within(name, inner) {
+                if matches!(found, None | Some(Tracked::Placeholder(_))) {
+                    **found = found.take().max(Some(classify(path(), mode)));
+                }
+            } else if is_within(inner, name) {
+                match is_sparse {
+                    // What is not checked out cannot be hidden.
+                    true => is_unlisted |= directory.exists(),
+                    false if is_top(&path()) || mode != index::SUBMODULE => {}
+                    false => **found = Some(Tracked::Submodule(path())),
+                }
+            }
+        }
+    })?;
+
+    match is_unlisted {
+        true => Err(at(&repository.index)(malformed(
+            "it does not list the files outside the sparse checkout",
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether `path` is `directory` or below it. Both are relative to the top of a tree.
+fn is_within(path: &[u8], directory: &[u8]) -> bool {
+    directory.is_empty() || matches!(path.strip_prefix(directory), Some([] | [b'/', ..]))
+}
+
+fn classify(path: PathBuf, mode: u32) -> Tracked {
+    match mode {
+        index::SUBMODULE => Tracked::Submodule(path),
+        _ if PLACEHOLDERS.iter().any(|name| path.ends_with(name)) => Tracked::Placeholder(path),
+        _ => Tracked::File(path),
+    }
+}

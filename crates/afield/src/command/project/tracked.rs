@@ -1,0 +1,67 @@
+//! Keeps the volumes of an `afield.toml` from hiding files that git tracks. In the job, git would take those for deleted.
+
+use std::path::{Path, PathBuf};
+
+use afield_text::{printable, shell_word};
+
+use crate::command::git::{Tracked, tracked_in};
+use crate::config::project::ProjectFile;
+use crate::failure::Failure;
+
+/// Fails if one of `volumes` hides more than placeholders, or might. Returns a warning for each that hides those.
+pub fn check(file: &ProjectFile, volumes: &[PathBuf]) -> Result<Vec<String>, Failure> {
+    let refusal = |text: String| Failure::internal(printable(&format!("{}: {text}", file.name())));
+    let found = tracked_in(&file.root, volumes).map_err(|error| {
+        let options: Vec<String> = volumes.iter().map(|volume| option(volume)).collect();
+        refusal(format!(
+            "cannot tell whether its volumes hide files that git tracks: {error}. \
+             Repair that, or add `{}` to use them anyway",
+            options.join(" ")
+        ))
+    })?;
+
+    let mut warnings = Vec::new();
+    for (volume, tracked) in volumes.iter().zip(found) {
+        let Some(tracked) = tracked else {
+            continue;
+        };
+        let problem = format!(
+            "volume `{}` {}",
+            shown(volume, &file.root),
+            describe(&tracked, &file.root)
+        );
+
+        match tracked {
+            Tracked::Placeholder(path) => warnings.push(format!(
+                "{problem}, so `git commit -a` in a job would record its deletion; `git rm --cached {}` ends this warning",
+                shell_word(&path)
+            )),
+            Tracked::File(_) | Tracked::Submodule(_) => {
+                return Err(refusal(format!(
+                    "{problem}, so git in a job would take tracked files for deleted. Remove it from `volumes` and run `afield init`, \
+                     or add `{}` to use it anyway",
+                    option(volume)
+                )));
+            }
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns the rest of a sentence about the directory that has `tracked`.
+pub fn describe(tracked: &Tracked, root: &Path) -> String {
+    match tracked {
+        Tracked::Placeholder(path) | Tracked::File(path) => {
+            format!("covers {}, which git tracks", shown(path, root))
+        }
+        Tracked::Submodule(path) => format!("overlaps the submodule {}", shown(path, root)),
+    }
+}
+
+fn shown<'a>(path: &'a Path, root: &Path) -> std::path::Display<'a> {
+    path.strip_prefix(root).unwrap_or(path).display()
+}
+
+fn option(volume: &Path) -> String {
+    format!("--node-volume {}", shell_word(volume))
+}
