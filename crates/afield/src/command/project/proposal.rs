@@ -12,8 +12,8 @@
 //! | Python, uv | | `.venv`, `.tox`, `.nox` and `.mypy_cache`, if they are in use |
 //! | Node.js, pnpm | | `node_modules`, also of each package of a pnpm workspace |
 //!
-//! The caches of pytest and Ruff get neither. Their tools write a `.gitignore` only into a directory that they have created, and rewrite
-//! a few older files, which waits under `own` too. mypy creates two files for each module that it reads.
+//! The caches of pytest and Ruff get neither. These tools write a `.gitignore` only into a directory that they have created. A volume
+//! would save a repeated pytest two waits, and `own` saves it none. mypy creates two files for each module that it reads.
 //!
 //! A comment in the file says why a directory is left out: git tracks files there, a makefile has a rule for it, or it seems to have
 //! sources.
