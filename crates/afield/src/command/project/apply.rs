@@ -26,6 +26,7 @@ use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
 use afield_view::told::Told;
 
+use super::tracked;
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
 use crate::command::{absolute, nested, view};
@@ -193,6 +194,7 @@ impl Merger<'_> {
         let mut view = view::rules_only(given, settings, directory)?;
         view.resources =
             resources::requested(&given.resources, settings.saved_directories(&settings.on.value))?;
+        let mut added = Vec::new();
         for entry in &project.volumes {
             let Some(target) = self.locate(entry.get_ref()) else {
                 continue;
@@ -210,9 +212,14 @@ impl Merger<'_> {
                 ));
             } else if !view.resources.directories.contains(&volume) {
                 self.check_program(&target)?;
-                self.run.view.resources.node_volume.push(target);
+                added.push(target);
             }
         }
+
+        for warning in tracked::check(&self.file, &added)? {
+            self.note(warning);
+        }
+        self.run.view.resources.node_volume.extend(added);
         Ok(())
     }
 
