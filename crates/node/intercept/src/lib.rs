@@ -105,7 +105,7 @@ mod queries;
 pub mod queue_access;
 mod queues;
 mod receivers;
-pub mod removals;
+mod removals;
 mod rendezvous;
 pub mod segments;
 mod semaphores;

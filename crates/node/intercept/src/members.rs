@@ -23,7 +23,7 @@ use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
 use crate::held_calls::HeldCalls;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
-use crate::{SupervisorState, handlers, paths, removals};
+use crate::{SupervisorState, handlers, paths};
 
 /// How often the calls that wait for home are checked, since nothing reports a member's signal or death.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -96,10 +96,6 @@ impl MemberCalls {
 
     fn receive(self: &Arc<Self>, forwarder: &mut Forwarder, notification: Notification) {
         self.supervisor.proxies.settle_thread(notification.tid);
-        if removals::is_removal(&notification) {
-            removals::explain(&self.supervisor.descriptors, &notification);
-            return respond(&self.listener, &notification, Answer::Continue);
-        }
         if self.held.take_approval(&notification) || self.is_local(&notification) {
             return respond(&self.listener, &notification, Answer::Continue);
         }

@@ -59,6 +59,10 @@ impl NodeDirectories {
         self.0.read().is_empty()
     }
 
+    pub(crate) fn all(&self) -> Vec<(PathBuf, Arc<OwnedFd>)> {
+        self.0.read().clone()
+    }
+
     /// Returns the directory that has an absolute path, and the rest of the path.
     fn find<'a>(&self, path: &'a Path) -> Option<(Arc<OwnedFd>, &'a Path)> {
         let directories = self.0.read();
@@ -81,35 +85,12 @@ impl NodeDirectories {
             }
     }
 
-    /// Returns whether `name` is the last component of a directory's path.
-    pub(crate) fn has_name(&self, name: &[u8]) -> bool {
-        let name = Some(OsStr::from_bytes(name));
-        self.0.read().iter().any(|(top, _)| top.file_name() == name)
-    }
-
-    /// Returns the directory at whose very top a path ends. The arguments are those of [`route`](Self::route).
-    pub(crate) fn open_top(
-        &self,
-        tree: &Tree,
-        root: &Path,
-        path: &[u8],
-    ) -> io::Result<Option<(PathBuf, OwnedFd)>> {
-        let (_, end) = self.walk(tree, root, path, false)?;
-        let top = self.find(&end).filter(|(_, rest)| rest.as_os_str().is_empty());
-        top.map(|(file, _)| Ok((end.clone(), file.try_clone()?)))
-            .transpose()
-    }
-
     /// Resolves an absolute path of a guest whose root directory is `root`.
     pub(crate) fn route(&self, tree: &Tree, root: &Path, path: &[u8], follows: bool) -> Result<Route, Errno> {
-        match self.is_empty() {
-            true => Ok(Route::Outside),
-            false => Ok(self.walk(tree, root, path, follows)?.0),
+        if self.is_empty() {
+            return Ok(Route::Outside);
         }
-    }
 
-    /// Also returns the path at which the walk has ended.
-    fn walk(&self, tree: &Tree, root: &Path, path: &[u8], follows: bool) -> Result<(Route, PathBuf), Errno> {
         let (mut at, mut names, mut links) = (root.to_owned(), names_from_end(path), 0);
         let mut route = Route::Outside;
         while let Some(name) = names.pop() {
@@ -121,7 +102,7 @@ impl NodeDirectories {
             }
 
             let Ok(target) = self.read_link(tree, &at) else {
-                return Ok((Route::Inside { exists: false }, at));
+                return Ok(Route::Inside { exists: false });
             };
             if let Some(target) = target.filter(|_| follows || !names.is_empty()) {
                 links += 1;
@@ -141,8 +122,7 @@ impl NodeDirectories {
                 route = Route::Through(rest.into_os_string().into_vec());
             }
         }
-        let route = self.find(&at).map_or(route, |_| Route::Inside { exists: true });
-        Ok((route, at))
+        Ok(self.find(&at).map_or(route, |_| Route::Inside { exists: true }))
     }
 
     /// Returns the target of a known symbolic link. Fails if the node should have the file, and does not.

@@ -31,9 +31,9 @@ use tracing::{debug, warn};
 
 use super::signal_checks;
 use crate::forward::Forwarder;
-use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
+use crate::intercepted::{InterceptedCall, Verdict, respond};
 use crate::receivers::Receivers;
-use crate::{Calls, SupervisorState, control, handlers, home_objects, paths, removals, status};
+use crate::{Calls, SupervisorState, control, handlers, home_objects, paths, status};
 
 /// Maximum number of threads for one listener.
 const THREADS_MAX: usize = 16;
@@ -204,16 +204,12 @@ impl SyscallSupervisor {
     }
 }
 
-/// Returns the handler of a frequent call that asks nothing of home, so that several threads may handle it at once.
+/// Returns the handler of a frequent call that sends nothing home, so that several threads may handle it at once.
 fn independent_handler(
     notification: &Notification,
 ) -> Option<fn(&SupervisorState, &InterceptedCall) -> Verdict> {
     match syscalls::row(notification.number as u32)?.handler {
         _ if notification.arch != AUDIT_ARCH => None,
-        _ if removals::is_removal(notification) => Some(|supervisor, call| {
-            removals::explain(&supervisor.descriptors, call.notification);
-            EXECUTE
-        }),
         Handler::Status => Some(|supervisor, call| {
             status::status(&supervisor.context, &supervisor.tree, &supervisor.tracer, call)
         }),

@@ -1,109 +1,82 @@
 //! Explains the `EBUSY` with which `rm -rf build` and `cargo clean` end, if they name a directory of the node.
 //!
-//! The kernel refuses to remove a mount point without asking the FUSE server. A job with such directories therefore has `rmdir`
-//! intercepted, and `unlinkat` where it is equivalent. The node's kernel still executes the call, and nothing waits for home.
-//!
-//! Tools remove the top of a tree by its path, and most remove the rest relative to descriptors. The latter is not intercepted, which
-//! saves time, and in a contained job the risk of `EINTR`. So a removal of the volume's parent gets no explanation, nor does the
-//! last call of Go's `RemoveAll`.
+//! The kernel refuses to remove a mount point without asking the FUSE server, and intercepting `rmdir` would let it fail with
+//! `EINTR` in a contained job. So the node goes by what such a command leaves: a job that has failed, and an empty directory. It
+//! says so once for each time that the directory was emptied. A script that ignores the error gets no explanation.
 
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use afield_abi::syscalls::nr;
-use afield_guests::sys::seccomp::Notification;
-use afield_linux::seccomp::{Action, Filter, Word, call};
-use afield_linux::{Errno, Pid};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::fs::{Dir, Mode, OFlags};
 use tracing::debug;
 
-use crate::Descriptors;
-use crate::locate::{CWD, read_path};
+use crate::SupervisorState;
 
-/// Makes a complete filter intercept these calls too. `foreign` is its verdict on the calls of other architectures.
-pub fn intercept(filter: Filter, foreign: Action) -> Filter {
-    let mut outer = Filter::new(foreign);
-    outer.rule(&[call(nr::RMDIR)], Action::Notify);
-    outer.rule(
-        &[
-            call(nr::UNLINKAT),
-            Word::argument(0).is(CWD),
-            Word::argument(2).is(libc::AT_REMOVEDIR as u32),
-        ],
-        Action::Notify,
-    );
-    outer.search(&[(0, filter)])
-}
+/// Beyond this number of directories, an explanation may be repeated.
+const EXPLAINED_MAX: usize = 1024;
 
-/// Returns whether a notification is due to [`intercept`].
-pub(crate) fn is_removal(call: &Notification) -> bool {
-    matches!(call.number as u32, nr::RMDIR | nr::UNLINKAT)
-}
+/// The modification time that each directory had when it was last explained.
+#[derive(Debug, Default)]
+pub(crate) struct Removals(Mutex<HashMap<PathBuf, [i128; 2]>>);
 
-/// Tells the user if a removal is about to fail in this way.
-pub(crate) fn explain(descriptors: &Descriptors, call: &Notification) {
-    if let Err(error) = notify(descriptors, call) {
-        debug!("examining a removal by thread {}: {error}", call.tid);
+/// Call before the exit of guest `pid`, with the wait status `status`, is reported.
+pub(crate) fn explain(supervisor: &SupervisorState, pid: Pid, status: i32) {
+    let directories = supervisor.descriptors.directories.all();
+    // Higher statuses stand for programs that could not start, and for signals.
+    let has_failed = libc::WIFEXITED(status) && (1..125).contains(&libc::WEXITSTATUS(status));
+    if directories.is_empty() || !has_failed || supervisor.calls.families.lock().parent_of(pid).is_some() {
+        return;
     }
-}
 
-fn notify(descriptors: &Descriptors, call: &Notification) -> io::Result<()> {
-    let address = call.arguments[usize::from(call.number as u32 == nr::UNLINKAT)];
-    let Some((path, directory)) = find(descriptors, call.tid, &read_path(call.tid, address)?)? else {
-        return Ok(());
-    };
-
-    let path = path.display();
-    let text = match is_empty(&directory) {
-        Ok(true) => format!(
-            "{path} is now empty. A volume or --node-dir cannot itself be removed, so the error \"Device or resource busy\" is harmless"
-        ),
-        Ok(false) => format!(
-            "{path} still had files when a program tried to remove it. A volume or --node-dir cannot itself be removed: remove its contents"
-        ),
-        Err(error) => {
-            format!("{path} is a volume or --node-dir, and cannot be removed. Listing it fails: {error}")
+    let mut emptied = Vec::new();
+    for (path, directory) in directories {
+        match empty_since(&directory) {
+            Ok(Some(time)) if supervisor.removals.is_news(path.clone(), time) => {
+                emptied.push(path.display().to_string());
+            }
+            Ok(_) => {}
+            Err(error) => debug!("cannot list {}: {error}", path.display()),
         }
-    };
-
-    let context = &descriptors.context;
-    let member = || context.guests.find_member(call.tid).map(|member| member.guest);
-    let pid = context.guests.pid_of(call.tid).or_else(member);
-    context
-        .home
-        .notice(pid.ok_or(Errno::ESRCH)?, text)
-        .map_err(io::Error::other)
-}
-
-/// Returns the node's directory whose mount point thread `tid` means by `given`.
-fn find(descriptors: &Descriptors, tid: Pid, given: &[u8]) -> io::Result<Option<(PathBuf, OwnedFd)>> {
-    let directories = &descriptors.directories;
-    let end = given.iter().rposition(|byte| *byte != b'/');
-    let given = &given[..end.map_or(0, |last| last + 1)];
-    if !directories.has_name(given.rsplit(|byte| *byte == b'/').next().unwrap_or_default()) {
-        return Ok(None);
     }
 
-    let link = |name| std::fs::read_link(format!("/proc/{tid}/{name}"));
-    let root = link("root")?;
-    let whole = match given.starts_with(b"/") {
-        true => given.to_vec(),
-        false => match link("cwd")?.strip_prefix(&root).map(Path::as_os_str) {
-            Ok(directory) => [b"/", directory.as_bytes(), b"/", given].concat(),
-            Err(_) => return Ok(None),
-        },
+    let verb = match emptied.len() {
+        0 => return,
+        1 => "is",
+        _ => "are",
     };
-    directories.open_top(&descriptors.tree, &root, &whole)
+    let text = format!(
+        "a volume cannot itself be removed, so if a command to clean it has failed with \"Device or resource busy\", \
+         that is harmless: {} {verb} now empty",
+        emptied.join(", ")
+    );
+    if let Err(error) = supervisor.context.home.notice(pid, text) {
+        debug!("notifying home: {error}");
+    }
 }
 
-fn is_empty(directory: &OwnedFd) -> io::Result<bool> {
+impl Removals {
+    fn is_news(&self, path: PathBuf, time: [i128; 2]) -> bool {
+        let mut explained = self.0.lock();
+        if explained.len() >= EXPLAINED_MAX {
+            explained.clear();
+        }
+        explained.insert(path, time) != Some(time)
+    }
+}
+
+/// Returns the modification time of a directory that is empty.
+fn empty_since(directory: &OwnedFd) -> io::Result<Option<[i128; 2]>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     for entry in Dir::new(rustix::fs::openat(directory, c".", flags, Mode::empty())?)? {
         if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
-            return Ok(false);
+            return Ok(None);
         }
     }
-    Ok(true)
+
+    let status = rustix::fs::fstat(directory)?;
+    Ok(Some([status.st_mtime.into(), status.st_mtime_nsec.into()]))
 }

@@ -41,6 +41,7 @@ pub struct SupervisorState {
     pub(crate) queues: Option<OwnedFd>,
     /// Whether guests are restricted to a subset of the node's CPUs.
     pub(crate) has_cpu_limit: bool,
+    pub(crate) removals: crate::removals::Removals,
 }
 
 impl SupervisorState {
@@ -68,6 +69,7 @@ impl SupervisorState {
             segments: Arc::new(segments),
             queues,
             has_cpu_limit,
+            removals: crate::removals::Removals::default(),
         }
     }
 }

@@ -13,7 +13,6 @@ use afield_guests::sys::{credentials, process};
 use afield_link::contain::Containment;
 use afield_link::wire::{Inherited, Spawn, SpawnError, plain_error};
 use afield_linux::Errno;
-use afield_linux::seccomp::Action;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::process::DumpableBehavior;
 use serde::{Deserialize, Serialize};
@@ -148,7 +147,6 @@ pub(super) fn prepare(
 struct FirstProcess {
     spawn: Spawn,
     filter: ContainedFilter,
-    has_directories: bool,
     threads_max: Option<u64>,
 }
 
@@ -202,7 +200,6 @@ impl FirstProcess {
         Ok(Self {
             spawn,
             filter,
-            has_directories: guest.has_directories,
             threads_max: terms.guests.map(|guests| u64::from(guests) * THREADS_PER_GUEST),
         })
     }
@@ -216,12 +213,7 @@ impl FirstProcess {
 
         // Until `execve`, a core dump would hold the session's memory.
         rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-
-        let mut filter = self.filter.build();
-        if self.has_directories {
-            filter = afield_intercept::removals::intercept(filter, Action::Fail(Errno::ENOSYS));
-        }
-        afield_linux::seccomp::listen(&filter)
+        afield_linux::seccomp::listen(&self.filter.build())
     }
 
     /// Like `execvp`.

@@ -228,9 +228,6 @@ pub(super) fn install_filter(
     answers: &UnixStream,
 ) -> io::Result<()> {
     let (spawn, mut program) = (&guest.spawn, filter::build(options));
-    if guest.has_directories {
-        program = afield_intercept::removals::intercept(program, afield_linux::seccomp::Action::Notify);
-    }
     if !afield_linux::seccomp::has_killable_wait() {
         program = program.stopping_first();
     }
