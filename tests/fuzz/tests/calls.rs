@@ -7,6 +7,7 @@ use afield_link::control::{
     CacheUsage, DescriptorChange, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, NODE_INTERFACE, Node,
     NodeClient, Statistics, dispatch_home, dispatch_node,
 };
+use afield_link::copies::{CopyReply, CopyRequest, Listing, Selection};
 use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MovedGuest};
@@ -232,6 +233,14 @@ impl Node for StubPeer {
         answer.send(&Ok(Vec::new())).map_err(|_| ())
     }
 
+    fn copy(&self, _: CopyRequest, answer: Answer<Result<CopyReply, String>>) -> Result<(), ()> {
+        answer.send(&Ok(CopyReply::Parts(Vec::new()))).map_err(|_| ())
+    }
+
+    fn list_at_exit(&self, _: Pid, _: Vec<Selection>) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn storage(&self, _: StorageRequest, answer: Answer<Result<Stored, String>>) -> Result<(), ()> {
         answer.send(&Ok(Stored::default())).map_err(|_| ())
     }
@@ -408,6 +417,10 @@ impl Home for StubPeer {
     }
 
     fn check_program(&self, _: Pid, _: u64, _: u64) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn listed(&self, _: Pid, _: Result<Listing, String>) -> Result<(), ()> {
         Ok(())
     }
 

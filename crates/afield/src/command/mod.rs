@@ -26,7 +26,6 @@ mod manual;
 mod migrate;
 mod name;
 mod nested;
-mod no_follow;
 mod node;
 mod node_cache;
 mod node_lab;

@@ -140,7 +140,7 @@ fn of_node(
 
     let volumes = node.list()?;
     if !choice.copy.is_empty() {
-        return volume_copy::copy(choice, &volumes, &node.node.place, &settings, options);
+        return volume_copy::copy(choice, &volumes, node.node, &settings);
     }
     list(&volumes)
 }

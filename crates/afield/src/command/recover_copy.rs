@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use afield_abi::repositories::is_marker;
+use afield_confine::no_follow;
 use afield_confine::paths::{protection, resolve};
 use afield_text::printable;
 use afield_undelivered::copy::{Caveat, complete};
@@ -18,7 +19,7 @@ use afield_undelivered::store::{Saved, Store};
 use afield_view::{Access, Guard, Rules};
 use rustix::fs::{AtFlags, unlinkat};
 
-use super::{absolute, no_follow};
+use super::absolute;
 use crate::config::Settings;
 
 /// Leaves room for a number within `NAME_MAX`.

@@ -124,6 +124,7 @@ pub fn run(
         stay,
         allows_lost_workers: options.allows_lost_workers,
         holdings: Some(holdings(&settings)?),
+        copies: options.view.resources.copies.clone(),
         wants_advice: !reports.quiet && io::stderr().is_terminal(),
         rerun: (options.retry > 0 || options.has_checkpoints).then_some(Policy {
             automatic: options.has_checkpoints,

@@ -1,81 +1,90 @@
-//! `afield node volumes --copy`: copies files from a volume to the same paths at home.
-//!
-//! A job streams them as one archive, so their number costs no round trips. Home unpacks it in a new directory, and
-//! renames only the requested paths into place. No file is thus ever half written, and the node chooses no destination.
-//!
-//! A restricted node chooses the volumes' paths and the archive's names, and can change the working tree meanwhile. Its
-//! archive is therefore unpacked in afield's state directory, which no grant covers. Each file must then be one that a
-//! job from the current directory could create itself, and is installed without following links.
+//! `afield node volumes --copy`: copies files from a volume to the same paths at home, with [`afield_confine::copies`].
 
-use std::collections::{BTreeMap, HashMap};
-use std::ffi::{CStr, OsStr};
-use std::fs::{self, DirBuilder, Metadata, Permissions};
-use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
+use afield_confine::copies::{Cause, Destination, Outcome, copy_requested};
 use afield_confine::grant::Origin;
-use afield_home_sys::signals;
+use afield_home_sys::{process, signals};
+use afield_link::copies::{CopyReply, CopyRequest, Pattern, Selection};
 use afield_link::resources::Volume;
 use afield_linux::Pid;
-use afield_proto::place::Place;
-use afield_text::{counted, printable, shell_word};
-use afield_view::{Access, Guard};
-use rustix::fs::{AtFlags, CWD, linkat, renameat, unlinkat};
-use rustix::io::Errno;
+use afield_proto::place::{NamedNode, Place};
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::{client, print_notice};
+use afield_sync::mpsc::{RecvTimeoutError, channel};
+use afield_text::{counted, printable};
+use afield_view::Guard;
 
 use super::links::bytes;
-use super::{absolute, no_follow, output, resources, view};
+use super::{absolute, output, resources, view};
 use crate::cli::ViewOptions;
 use crate::cli::nodes::NodeVolumes;
-use crate::config::{Options, Settings};
-use crate::failure::{Failure, error_text};
+use crate::config::Settings;
+use crate::failure::Failure;
 
-const CONFIGURES_REPOSITORY: &str = "it may configure a repository, and the node is restricted: name other paths, or set `hooks = true` for the node";
+/// These end the command only once it has removed its temporary files, and never between two renames.
+const ENDING_SIGNALS: [i32; 3] = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP];
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn copy(
     choice: &NodeVolumes,
     volumes: &[Volume],
-    place: &Place,
+    node: &NamedNode,
     settings: &Settings,
-    options: &Options,
 ) -> Result<(), Failure> {
-    let guard = guard(place, settings)?;
-    let mut requests: BTreeMap<&Volume, Vec<PathBuf>> = BTreeMap::new();
+    let selections = select(choice, volumes)?;
+    let guard = guard(&node.place, settings)?;
+    let home = Destination {
+        guard: &guard,
+        state: &settings.state,
+        umask: process::umask(),
+    };
+
+    let runtime = settings.runtime();
+    let source = |request| ask(&runtime, node, request);
+    let blocked = signals::blocked();
+    let ending = ENDING_SIGNALS
+        .into_iter()
+        .fold(0, |set, signal| set | signals::only(signal));
+    signals::set_blocked(blocked | ending & !signals::ignored());
+    let outcome = copy_requested(home, &source, &selections, choice.force);
+    signals::set_blocked(blocked);
+
+    report(&selections, &outcome.map_err(Failure::internal)?)
+}
+
+/// Groups the given paths by their volumes.
+fn select(choice: &NodeVolumes, volumes: &[Volume]) -> Result<Vec<Selection>, Failure> {
+    let mut patterns: BTreeMap<&Volume, Vec<Pattern>> = BTreeMap::new();
     for given in &choice.copy {
         let found = locate(&absolute(given.clone()), volumes)
             .or_else(|| locate(&resources::target_of(given), volumes));
         let (volume, member) = found.ok_or_else(|| {
-            failure(
-                given,
-                &format!("not in a volume; see `afield node volumes {}`", choice.name),
-            )
+            Failure::internal(printable(&format!(
+                "cannot copy {}: not in a volume; see `afield node volumes {}`",
+                given.display(),
+                choice.name
+            )))
         })?;
-        check(&guard, volume.target.as_ref(), true)?;
-        requests.entry(volume).or_default().push(member);
+        patterns.entry(volume).or_default().push(Pattern {
+            text: member.into(),
+            excludes: false,
+        });
     }
 
-    for (volume, mut members) in requests {
-        members.sort();
-        members.dedup_by(|inner, outer| inner.starts_with(outer));
+    for volume in patterns.keys() {
         if let Some(warning) = afield_view::volumes::warning(volume, &choice.name) {
-            afield_proto::print_notice(warning);
+            print_notice(warning);
         }
-
-        let mut stage = Stage::new(volume.target.as_ref(), members, &guard, &settings.state)?;
-        stage.fetch(&choice.name, options)?;
-        let (count, size) = stage.install(&stage.plan(choice.force)?)?;
-        output(&format!(
-            "copied {} ({}) to {}\n",
-            counted(count, "file", "files"),
-            bytes(size),
-            printable(&volume.target.to_string_lossy())
-        ))?;
     }
-    Ok(())
+    let selection = |(volume, patterns): (&Volume, _)| Selection {
+        target: volume.target.clone(),
+        patterns,
+        is_automatic: false,
+    };
+    Ok(patterns.into_iter().map(selection).collect())
 }
 
 /// Returns the limits of a job that starts here, if the node is restricted.
@@ -87,27 +96,6 @@ fn guard(place: &Place, settings: &Settings) -> Result<Guard, Failure> {
     let mut view = view::rules_only(&ViewOptions::default(), settings, &origin.directory)?;
     grant.restrict(&mut view, Some(&origin));
     Ok(Guard::new(view, |_, _| {}))
-}
-
-/// Fails unless the node may put a file at `path`.
-fn check(guard: &Guard, path: &Path, is_directory: bool) -> Result<(), Failure> {
-    let Some(restriction) = guard.view().restrictions.first() else {
-        return Ok(());
-    };
-    if guard.is_metadata(path) || guard.view().repositories().any(|roles| roles.protects(path)) {
-        return Err(failure(path, CONFIGURES_REPOSITORY));
-    }
-    if guard.access(path) == Access::Write && (is_directory || guard.check_rename(path).is_ok()) {
-        return Ok(());
-    }
-
-    let node = shell_word(restriction.node.as_ref());
-    Err(failure(
-        path,
-        &format!(
-            "restricted node {node} may not write there: name other paths, run this in the project's directory, or see `afield node allow`"
-        ),
-    ))
 }
 
 /// Returns the innermost volume that has `path`, and the path within it.
@@ -122,255 +110,49 @@ fn locate<'a>(path: &Path, volumes: &'a [Volume]) -> Option<(&'a Volume, PathBuf
     })
 }
 
-fn failure(path: &Path, why: &str) -> Failure {
-    Failure::internal(printable(&format!("cannot copy {}: {why}", path.display())))
-}
+/// Asks the node from another thread, so that a signal need not wait for a link that is down.
+fn ask(runtime: &RuntimeDir, node: &NamedNode, request: CopyRequest) -> Result<CopyReply, Cause> {
+    let (sender, replies) = channel();
+    let (runtime, node) = (runtime.clone(), node.clone());
+    // The receiver is gone after a signal.
+    std::thread::Builder::new().spawn(move || drop(sender.send(client::copy(&runtime, &node, request))))?;
 
-fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
-    |error| failure(path, &error_text(&error))
-}
-
-/// The temporary copy of a volume's files.
-struct Stage<'a> {
-    volume: &'a Path,
-    guard: &'a Guard,
-    /// The requested paths, relative to the volume.
-    members: Vec<PathBuf>,
-    /// A private directory. The archive decides the mode of `files`, which is inside.
-    directory: PathBuf,
-    files: PathBuf,
-    /// The signal mask to restore once the copy is removed.
-    blocked: Option<u64>,
-}
-
-impl<'a> Stage<'a> {
-    fn new(volume: &'a Path, members: Vec<PathBuf>, guard: &'a Guard, state: &Path) -> Result<Self, Failure> {
-        let parent = if guard.view().is_restricted() {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(state)
-                .map_err(at(state))?;
-            state
-        } else {
-            volume.ancestors().find(|above| above.exists()).unwrap_or(volume)
-        };
-        let id = afield_supervisor::random().map_err(Failure::internal)?;
-        let directory = parent.join(format!(".afield-copy-{id:016x}"));
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&directory)
-            .map_err(at(volume))?;
-
-        let stage = Self {
-            volume,
-            guard,
-            members,
-            files: directory.join("files"),
-            directory,
-            blocked: None,
-        };
-        fs::create_dir(&stage.files).map_err(at(volume))?;
-        Ok(stage)
-    }
-
-    fn fetch(&mut self, node: &str, options: &Options) -> Result<(), Failure> {
-        let volume = self.volume;
-        let (reader, writer) = io::pipe().map_err(at(volume))?;
-        let mut unpacker = Command::new("tar")
-            .args([
-                "-xf",
-                "-",
-                "--no-same-owner",
-                "--no-same-permissions",
-                "--warning=no-timestamp",
-            ])
-            .current_dir(&self.files)
-            .env_remove("TAR_OPTIONS")
-            .stdin(reader)
-            .spawn()
-            .map_err(|error| failure(volume, &format!("tar: {}; install GNU tar", error_text(&error))))?;
-        let packer = self.start_packer(node, options, writer);
-
-        // Ctrl-C ends both children, and this process only after it has removed their files.
-        self.blocked = Some(signals::set_blocked(signals::only(libc::SIGINT)));
-        let packed = packer.and_then(|job| job.wait_with_output());
-        let (unpacked, packed) = (unpacker.wait().map_err(at(volume))?, packed.map_err(at(volume))?);
-        if packed.status.success() && unpacked.success() {
-            return Ok(());
-        }
-
-        for line in String::from_utf8_lossy(&packed.stderr).lines() {
-            afield_proto::print_notice(printable(line.trim_start_matches("afield: ")));
-        }
-        Err(failure(
-            volume,
-            "the transfer has failed, so home's files there are unchanged",
-        ))
-    }
-
-    fn start_packer(&self, node: &str, options: &Options, archive: io::PipeWriter) -> io::Result<Child> {
-        let mut job = Command::new(std::env::current_exe()?);
-        job.args(options.path_arguments())
-            .args([
-                "run",
-                "--quiet",
-                "--no-project",
-                "--on",
-                node,
-                "--node-dir",
-                "none",
-                "--node-volume",
-            ])
-            .arg(self.volume)
-            .args([
-                "tar",
-                "-cf",
-                "-",
-                "--format=posix",
-                "--sparse",
-                "--numeric-owner",
-                "--no-unquote",
-                "-C",
-            ])
-            .arg(self.volume)
-            .args(self.members.iter().map(|member| Path::new(".").join(member)))
-            .env("AFIELD_SPREAD", "false")
-            .env_remove("TAR_OPTIONS")
-            .stdin(Stdio::null())
-            .stdout(archive)
-            .stderr(Stdio::piped());
-
-        // The volume may lack this directory. The one that replaces it decides the job's grant.
-        if std::env::current_dir()?.starts_with(self.volume) {
-            let top = no_follow::directory(self.volume)?;
-            return job.current_dir(no_follow::pinned(&top)).spawn();
-        }
-        job.spawn()
-    }
-
-    /// Lists the files to install, each after its directory. Fails if one of home's is in the way.
-    fn plan(&self, replaces_newer: bool) -> Result<Vec<(PathBuf, Metadata)>, Failure> {
-        let mut entries = unlock(&self.files).map_err(at(self.volume))?;
-        entries.retain(|(path, file)| {
-            self.members
-                .iter()
-                .any(|member| path.starts_with(member) || file.is_dir() && member.starts_with(path))
-        });
-
-        for (member, new) in &entries {
-            let path = &self.volume.join(member);
-            check(self.guard, path, new.is_dir())?;
-
-            let old = match path.symlink_metadata() {
-                Err(error) if error.kind() == ErrorKind::NotFound => None,
-                old => Some(old.map_err(at(path))?),
-            };
-            let time = |file: &Metadata| (file.mtime(), file.mtime_nsec());
-            let why = match old {
-                _ if new.rdev() != 0 => "it is a device: name other paths",
-                _ if self.completes_repository(member) => CONFIGURES_REPOSITORY,
-                Some(old) if old.is_dir() != new.is_dir() => {
-                    "it is a directory on only one side: move home's away"
-                }
-                Some(old) if !old.is_dir() && time(&old) > time(new) && !replaces_newer => {
-                    "home's file is newer: replace it with --force"
-                }
-                _ => continue,
-            };
-            return Err(failure(path, why));
-        }
-        Ok(entries)
-    }
-
-    /// Predicts a refusal during the installation, when other files would have been copied already.
-    fn completes_repository(&self, member: &Path) -> bool {
-        let find = |name: &CStr| {
-            let other = member.with_file_name(OsStr::from_bytes(name.to_bytes()));
-            match other != member && self.files.join(&other).symlink_metadata().is_ok() {
-                true => Ok(()),
-                false => Ok(self.volume.join(other).symlink_metadata().map(drop)?),
+    while !ENDING_SIGNALS.into_iter().any(signals::is_pending) {
+        match replies.recv_timeout(SIGNAL_INTERVAL) {
+            Ok(reply) => {
+                return reply.map_err(|error| Cause::Node(format!("{error}; home's files are unchanged")));
             }
-        };
-        self.guard.admit_name(&self.volume.join(member), find).err() == Some(afield_linux::Errno::EROFS)
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+    }
+    Err(Cause::Interrupted)
+}
+
+fn report(selections: &[Selection], outcome: &Outcome) -> Result<(), Failure> {
+    for (selection, copied) in selections.iter().zip(&outcome.copied) {
+        output(&format!(
+            "copied {} ({}) to {}\n",
+            counted(copied.files, "file", "files"),
+            bytes(copied.bytes),
+            printable(&selection.target.to_string_lossy())
+        ))?;
+    }
+    for cause in &outcome.unrecorded {
+        print_notice(printable(&format!(
+            "the copies will count as your own files: {cause}"
+        )));
     }
 
-    /// Returns the number of files, and their size.
-    fn install(&self, entries: &[(PathBuf, Metadata)]) -> Result<(u64, u64), Failure> {
-        let (mut count, mut size, mut installed) = (0, 0, HashMap::new());
-        for (member, file) in entries {
-            let path = &self.volume.join(member);
-            if file.is_dir() {
-                // The next copy must be able to replace the files in it.
-                no_follow::make_directory(path, file.mode() & 0o777 | 0o700, self.guard).map_err(at(path))?;
-            } else {
-                let other = installed
-                    .insert(file.ino(), member.as_path())
-                    .filter(|_| file.nlink() > 1);
-                self.install_file(member, file, other).map_err(at(path))?;
-                (count, size) = (count + 1, file.len().saturating_add(size));
-            }
-        }
-        Ok((count, size))
-    }
-
-    /// `other` is a hard link to the same file that has been installed.
-    fn install_file(&self, member: &Path, file: &Metadata, other: Option<&Path>) -> io::Result<()> {
-        let (source, path) = (self.files.join(member), self.volume.join(member));
-        let (directory, name) = no_follow::parent(&path)?;
-        let _lock = no_follow::admit(self.guard, &directory, &path)?;
-        match renameat(CWD, &source, &directory, name) {
-            Err(Errno::XDEV) => {}
-            renamed => return Ok(renamed?),
-        }
-
-        let draft = self.directory.file_name().unwrap_or_default();
-        let link =
-            |(from, old): (OwnedFd, &OsStr)| Ok(linkat(from, old, &directory, draft, AtFlags::empty())?);
-        if file.is_file() {
-            fs::set_permissions(&source, Permissions::from_mode(0o400))?;
-        }
-        let copied = match other {
-            Some(other) => no_follow::parent(&self.volume.join(other)).and_then(link),
-            None => no_follow::duplicate(&source, file, &directory, draft),
-        };
-
-        let installed = copied.and_then(|()| Ok(renameat(&directory, draft, &directory, name)?));
-        match unlinkat(&directory, draft, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => installed,
-            Err(errno) => installed.and(Err(errno.into())),
-        }
+    outcome.skipped.iter().for_each(print_notice);
+    match outcome.skipped.len() {
+        0 => Ok(()),
+        count => Err(Failure::internal(format!(
+            "{} skipped, and unchanged at home",
+            counted(count, "file was", "files were")
+        ))),
     }
 }
 
-impl Drop for Stage<'_> {
-    fn drop(&mut self) {
-        if let Err(error) = unlock(&self.directory).and_then(|_| fs::remove_dir_all(&self.directory)) {
-            afield_proto::print_notice(format!(
-                "cannot remove {}: {}",
-                self.directory.display(),
-                error_text(&error)
-            ));
-        }
-        if let Some(blocked) = self.blocked {
-            signals::set_blocked(blocked);
-        }
-    }
-}
-
-/// Makes a tree's directories writable. Returns its relative paths with their former attributes, parents first.
-fn unlock(top: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let (mut pending, mut entries) = (vec![PathBuf::new()], Vec::new());
-    while let Some(member) = pending.pop() {
-        let path = top.join(&member);
-        let file = path.symlink_metadata()?;
-        if file.is_dir() {
-            fs::set_permissions(&path, Permissions::from_mode(0o700))?;
-            for entry in path.read_dir()? {
-                pending.push(member.join(entry?.file_name()));
-            }
-        }
-        entries.push((member, file));
-    }
-    Ok(entries)
-}
+#[cfg(test)]
+mod tests;

@@ -4,6 +4,7 @@
 //! Every value records its source, for `afield config show`.
 
 pub mod access;
+pub mod copy_patterns;
 pub mod edit;
 mod environment;
 mod file;

@@ -32,6 +32,7 @@ const APPROVALS: &str = "approved_projects";
 pub struct Project {
     pub contain: bool,
     pub volumes: Vec<Spanned<PathBuf>>,
+    pub copy: Vec<Spanned<String>>,
     pub own: Vec<Spanned<PathBuf>>,
     pub publish: Vec<Spanned<NonZeroU16>>,
     pub home_ports: Vec<Spanned<NonZeroU16>>,
@@ -62,6 +63,7 @@ impl Project {
             }
         }
 
+        super::copy_patterns::validate(&self)?;
         if let Some(entry) = self.own.iter().find(|entry| !descends(entry.get_ref())) {
             let why = format!(
                 "`{}` must be a relative path in the project",
@@ -209,6 +211,9 @@ mod tests {
             ("volumes = ['~/.ssh']", "1: `volumes`: `~/.ssh` must be"),
             ("volumes = ['~/.cache/']", "1: `volumes`: `~/.cache/` must be"),
             ("volumes = ['a/b', './a']", "1: `volumes`: `./a` overlaps"),
+            ("copy = ['a/*.h']", "1: `copy`: `a/*.h` must begin with"),
+            ("volumes = ['a']\ncopy = ['!a/../b']", "2: `copy`: `!a/../b` must"),
+            ("volumes = ['a']\ncopy = ['/a/b']", "2: `copy`: `/a/b` must"),
             ("own = ['']", "1: `own`: `` must be"),
             ("own = [“a”]", "1: the line contains a typographic"),
             ("publish = [80]", "1: `publish`: only with"),

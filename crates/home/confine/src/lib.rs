@@ -12,6 +12,8 @@
 //! (`jail`). They reach the agent only through a socket on which they can start programs on the job's nodes, with the
 //! job's grant.
 //!
+//! [`copies`] writes the files of a volume at home, within the same limits.
+//!
 //! # Differences from Linux
 //!
 //! In a confined job, `sethostname` and `vhangup` fail, and the attributes of an inherited file can be
@@ -27,10 +29,12 @@ extern crate afield_runner;
 #[cfg(test)]
 use afield_runner::main;
 
+pub mod copies;
 pub mod files;
 pub mod grant;
 pub mod jail;
 pub mod kernel;
+pub mod no_follow;
 pub mod paths;
 pub mod processes;
 pub mod program;

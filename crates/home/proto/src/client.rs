@@ -252,6 +252,19 @@ pub fn volumes(
     }
 }
 
+/// Lists or reads the files of a volume. Call right after [`nodes`] has connected to the node.
+pub fn copy(
+    runtime: &RuntimeDir,
+    node: &NamedNode,
+    request: afield_link::copies::CopyRequest,
+) -> Result<afield_link::copies::CopyReply, ClientError> {
+    let mut conversation = begin_walk(runtime)?;
+    match conversation.ask(&Request::Copy(node.clone(), request))? {
+        Answer::Copy(reply) => reply.map_err(ClientError::Refused),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Measures or clears what a node stores for this home. Call right after [`nodes`] has connected to the node.
 pub fn storage(
     runtime: &RuntimeDir,

@@ -127,6 +127,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         stay: false,
         allows_lost_workers: false,
         holdings: None,
+        copies: Vec::new(),
         wants_advice: false,
         remedies: Default::default(),
         rerun: Some(Policy {

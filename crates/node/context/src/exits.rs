@@ -2,13 +2,19 @@
 //!
 //! The question goes out together with the last guest's exit, because an agent in a sandbox dies right after its job.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use crate::Context;
+use crate::threads::Queue;
+
+/// The number of followers beyond which those of guests that have never started are dropped.
+const FOLLOWERS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Exits {
@@ -17,6 +23,17 @@ pub struct Exits {
     /// Its values at the last question and answer.
     asked: Arc<AtomicU64>,
     confirmed: Arc<AtomicU64>,
+    followers: Mutex<BTreeMap<Pid, Queue<()>>>,
+}
+
+/// Notifies `follower` once the exit of guest `pid` has been reported. The guest need not exist yet.
+pub fn follow(context: &Context, pid: Pid, follower: Queue<()>) {
+    let guests = context.guests.lock().pids();
+    let mut followers = context.exits.followers.lock();
+    if followers.len() >= FOLLOWERS_MAX + guests.len() {
+        followers.retain(|pid, _| guests.contains(pid));
+    }
+    followers.insert(pid, follower);
 }
 
 /// Reports the exit of guest `pid` with `send`. Reports must not overlap.
@@ -34,6 +51,11 @@ pub fn report<T>(context: &Context, pid: Pid, send: impl FnOnce() -> T) -> T {
 
     if is_last {
         ask(context);
+    }
+
+    let follower = context.exits.followers.lock().remove(&pid);
+    if let Some(follower) = follower {
+        follower.send(());
     }
     result
 }

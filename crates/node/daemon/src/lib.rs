@@ -26,6 +26,7 @@ mod autogroups;
 pub mod bridge;
 pub mod cache;
 mod contained;
+mod copies;
 mod delivery;
 pub mod drain;
 mod dying;

@@ -11,6 +11,7 @@ use afield_guests::contained::ToInit;
 use afield_image::Clocks;
 use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
+use afield_link::copies::{CopyReply, CopyRequest, Selection};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use afield_link::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
@@ -153,6 +154,19 @@ impl Node for Server {
         self.reply_from_thread(answer, move || {
             volumes.serve(&request).map_err(|error| error.to_string())
         })
+    }
+
+    fn copy(
+        &self,
+        request: CopyRequest,
+        answer: Answer<Result<CopyReply, String>>,
+    ) -> Result<(), SessionError> {
+        let lender = self.lender.clone();
+        self.reply_from_thread(answer, move || crate::copies::serve(&lender, &request))
+    }
+
+    fn list_at_exit(&self, pid: Pid, selections: Vec<Selection>) -> Result<(), SessionError> {
+        crate::copies::list_at_exit(&self.supervisor.context, &self.lender, pid, selections)
     }
 
     fn storage(

@@ -12,6 +12,8 @@
 //! last, so a volume stays listed if its removal is interrupted.
 
 mod projects;
+mod reading;
+mod writers;
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};

@@ -12,6 +12,7 @@ use afield_rpc::stages::ServerTimings;
 use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
+use crate::copies::{CopyReply, CopyRequest, Listing, Selection};
 use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
@@ -24,7 +25,7 @@ use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 21)]
+#[interface(name = "afield.node", version = 22)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -241,6 +242,13 @@ pub trait Node {
     #[at_most_once(timeout = "600s")]
     #[later]
     fn volumes(&self, request: VolumeRequest) -> Result<Vec<Volume>, String>;
+    /// Lists or reads the files of a volume.
+    #[at_most_once(timeout = "600s")]
+    #[later]
+    fn copy(&self, request: CopyRequest) -> Result<CopyReply, String>;
+    /// Asks for one [`Home::listed`] for each selection, in order, after the exit of guest `pid`. Precedes its start.
+    #[maybe]
+    fn list_at_exit(&self, pid: Pid, selections: Vec<Selection>);
     /// Measures this home's part of the node's content cache.
     #[at_least_once(timeout = "15s")]
     #[later]
@@ -273,7 +281,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 17)]
+#[interface(name = "afield.home", version = 18)]
 pub trait Home {
     /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
     /// an errno.
@@ -339,6 +347,9 @@ pub trait Home {
     /// Tells home that the first process of the contained job `pid` has ended. Notices about its files may follow much later.
     #[maybe]
     fn keep_stderr(&self, pid: Pid);
+    /// Answers [`Node::list_at_exit`] for one selection.
+    #[maybe]
+    fn listed(&self, pid: Pid, listing: Result<Listing, String>);
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: Pid, text: String);

@@ -11,6 +11,7 @@
 //! * [`frame`]: framing, with a sans-io decoder that bounds every length from the peer.
 //! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
 //! * [`write_ranges`]: the modified bytes of mapped pages.
+//! * [`copies`]: the listing and reading of a volume's files.
 //! * [`identity`]: inode numbers, and paths that start at an open file.
 //! * [`invalidation`]: cache invalidations for files that changed at home.
 //! * [`promotion`]: formats for transferring node-local kernel objects to home.
@@ -41,6 +42,7 @@ mod coalesce;
 pub mod contain;
 pub mod contents;
 pub mod control;
+pub mod copies;
 pub mod deferred;
 pub mod devices;
 pub mod frame;
@@ -75,4 +77,4 @@ pub mod wire;
 pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 59;
+pub const PROTOCOL: u32 = 60;

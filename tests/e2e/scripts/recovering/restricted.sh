@@ -31,14 +31,14 @@ copies() {
     refuses 'configure a repository' copy v/b v/plain
     expect "$(ls -A; cat ../outside/*)" $'link\nsecret'
 
-    # Home's tar shows where it unpacks, and replaces a directory as the node could.
-    mkdir ../bin above
-    volume above/w 'touch file'
-    printf '%s\n' '#!/bin/sh' "[ \$1 = -xf ] || exec $(type -p tar) \"\$@\"" "pwd > $top/stage; $(type -p tar) \"\$@\"" \
-        "cd $PWD; mv above former; ln -s ../outside above" > ../bin/tar
-    chmod +x ../bin/tar
-    PATH=$top/bin:$PATH refuses 'symbolic link' copy above/w
-    expect "$(ls -A ../outside; grep -c "^$HOME/.local/state/afield/" ../stage)" $'secret\n1'
+    # Neither does the copy at a job's end.
+    printf '%s\n' 'volumes = ["v"]' 'copy = ["v"]' > afield.toml
+    afield init --approve
+    afield run --on big true 2> "$said"
+    grep -q 'configure a repository' "$said"
+    test ! -e v
+    afield run --on big rm -r v/a v/b
+    expect "$(ls -A v)" plain
 }
 
 copies_between_file_systems() {
@@ -49,7 +49,7 @@ copies_between_file_systems() {
     XDG_STATE_HOME=$2 copy v
     expect "$(cd v; eval "$listing")" "$there"
     (($(stat -c %b v/sparse) < 1000))
-    expect "$(ls -A "$2/afield")" ''
+    expect "$(ls -A "$2/afield")" copies
 }
 
 recovers() {

@@ -9,4 +9,5 @@ mod node_directories;
 mod node_network;
 mod saved_nodes;
 mod storage;
+mod volume_copies;
 mod ways;

@@ -27,7 +27,7 @@ use crate::cli::Run;
 use crate::command::resources::{self, target_of};
 use crate::command::{absolute, nested, view};
 use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
-use crate::config::{Options, Settings, Source};
+use crate::config::{Options, Settings, Source, copy_patterns};
 use crate::failure::Failure;
 
 /// Exists only in a sandbox.
@@ -178,6 +178,8 @@ impl Merger<'_> {
             let Some(target) = self.locate(entry.get_ref()) else {
                 continue;
             };
+            let copies = copy_patterns::selection(project, entry.get_ref(), &target);
+            self.run.view.resources.copies.extend(copies);
             let volume = NodeDirectory {
                 target: target.clone().into(),
                 source: None,

@@ -1,6 +1,7 @@
 //! A project's `afield.toml`: `afield init` proposes and approves it, and `afield run` takes options from it.
 
 mod apply;
+mod editor_outputs;
 mod init;
 mod proposal;
 

@@ -101,7 +101,9 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         node,
         ("node_modules", "packages, and the caches of Vite and others"),
     )];
-    Ok([HEAD, &list(VOLUMES, &volumes), &list(OWN, &own), PORTS].concat())
+    let chosen = volumes.iter().filter(|(applies, _)| *applies);
+    let copy = super::editor_outputs::propose(root, chosen.map(|(_, (path, _))| *path));
+    Ok([HEAD, &list(VOLUMES, &volumes), &copy, &list(OWN, &own), PORTS].concat())
 }
 
 /// Formats a key with the entries that apply, if there are any.

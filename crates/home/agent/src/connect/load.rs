@@ -8,6 +8,7 @@ use afield_dial::login::LOGIN_TIME_MAX;
 use afield_dial::login::waiters::Requester;
 use afield_dial::nodes::NodeError;
 use afield_link::control::CacheUsage;
+use afield_link::copies::{CopyReply, CopyRequest};
 use afield_link::devices::Inventory;
 use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::undelivered::Leftovers;
@@ -239,6 +240,16 @@ impl Connections {
             .node()
             .volumes(request)?;
         volumes.map_err(|why| QueryError::Refused(presentable(&why)))
+    }
+
+    pub(crate) fn copy(
+        &self,
+        NamedNode { place, name }: &NamedNode,
+        request: CopyRequest,
+    ) -> Result<CopyReply, QueryError> {
+        let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
+        let reply = self.session(place, name, &[], None)?.link.node().copy(request)?;
+        reply.map_err(|why| QueryError::Refused(presentable(&why)))
     }
 
     pub(crate) fn recover(

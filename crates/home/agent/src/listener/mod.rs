@@ -299,6 +299,10 @@ impl Listener {
                 let volumes = self.connections.volumes(&node, request);
                 reply(&socket, Answer::Volumes(as_text(volumes)))
             }
+            Request::Copy(node, request) => {
+                let copied = self.connections.copy(&node, request);
+                reply(&socket, Answer::Copy(as_text(copied)))
+            }
             Request::Storage(node, request) => {
                 let stored = self.connections.storage(&node, request);
                 reply(&socket, Answer::Stored(as_text(stored)))
@@ -568,7 +572,7 @@ impl Listener {
                     return refuse(format!("--checkpoint-every cannot save this job: {why}"));
                 }
 
-                node_directories::hidden_files(&request.view)
+                node_directories::hidden_files(&request.view, &self.connections.options.state)
                     .chain(session.export.volume_notices())
                     .try_for_each(|text| tell(ToDeputy::Notice(text)))?;
                 let supervisor = jailer
@@ -595,6 +599,7 @@ impl Listener {
 
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
+                job.plan_copies(&request, &self.connections.options.state);
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.link.welcome().cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.
                 if self.migrator.schedules.covers(pid) {

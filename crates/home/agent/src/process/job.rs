@@ -17,6 +17,7 @@ use afield_streams::table::Exit;
 use afield_sync::{Mutex, rank};
 use afield_view::ShownDenials;
 
+use super::copies::Copies;
 use super::refusals::Refusals;
 use super::supervisor::Supervisor;
 use crate::stats::now_ms;
@@ -58,6 +59,8 @@ pub struct Job {
     pub(crate) native_first: OnceLock<NativeFirst>,
     /// Whether the user knows that it maps a file together with another machine.
     pub(crate) has_mapping_warning: AtomicBool,
+    /// Set if files of its volumes are copied home when it ends.
+    pub(crate) copies: OnceLock<Copies>,
 }
 
 /// Shows a message for a job whose first process has moved home, and keeps that process from exiting with 0. Returns false
@@ -107,6 +110,7 @@ impl Job {
             homecomings: AtomicUsize::new(0),
             native_first: OnceLock::new(),
             has_mapping_warning: AtomicBool::new(false),
+            copies: OnceLock::new(),
         })
     }
 

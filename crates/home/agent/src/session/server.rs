@@ -7,6 +7,7 @@ use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, Home, NAME_BYTES_MAX,
     OPENED_REPORTED_MAX, PROGRAM, Setting,
 };
+use afield_link::copies::Listing;
 use afield_link::outage::{CachedOpens, WaitingCall};
 use afield_link::undelivered::{Receipt, Target};
 use afield_link::wire::{self, Inherited, Usage};
@@ -291,6 +292,14 @@ impl Home for Server<'_> {
             .guests
             .channels()
             .tell_pid(pid, &ToDeputy::KeepStderr)
+    }
+
+    fn listed(&self, pid: Pid, listing: Result<Listing, String>) -> Result<(), SessionError> {
+        let deputy = self.session.guests.deputy(pid);
+        if let Some(copies) = deputy.as_ref().and_then(|deputy| deputy.copies()) {
+            copies.add_listing(listing);
+        }
+        Ok(())
     }
 
     fn deserted(&self, pid: Pid) -> Result<(), SessionError> {

@@ -150,6 +150,8 @@ impl Asked for RecordedCalls {
         renew_loan(Answer<bool>);
         replace_volumes(Vec<afield_link::resources::NodeDirectory>, Answer<bool>);
         volumes(afield_link::resources::VolumeRequest, Answer<Result<Vec<afield_link::resources::Volume>, String>>);
+        copy(afield_link::copies::CopyRequest, Answer<Result<afield_link::copies::CopyReply, String>>);
+        list_at_exit(Pid, Vec<afield_link::copies::Selection>);
         storage(afield_link::resources::StorageRequest, Answer<Result<afield_link::resources::Stored, String>>);
         cache(Answer<Result<afield_link::control::CacheUsage, String>>);
         uses(Answer<Vec<GuestUsage>>);
@@ -229,6 +231,7 @@ fn request(program: &str) -> RunRequest {
         stay: false,
         allows_lost_workers: false,
         holdings: None,
+        copies: Vec::new(),
         wants_advice: false,
         remedies: Default::default(),
         directory: false,

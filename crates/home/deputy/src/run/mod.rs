@@ -69,6 +69,8 @@ pub struct Job {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<afield_proto::messages::Holdings>,
+    /// The files of its volumes that are copied home when it ends.
+    pub copies: Vec<afield_link::copies::Selection>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
     pub remedies: afield_proto::messages::Remedies,
@@ -453,6 +455,7 @@ impl Attempt<'_> {
             stay: self.job.stay,
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
+            copies: self.job.copies.clone(),
             wants_advice: self.job.wants_advice,
             remedies: self.job.remedies,
             directory: snapshot.directory_fd.is_some(),

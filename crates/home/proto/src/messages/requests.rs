@@ -129,6 +129,8 @@ pub enum Request {
     ShortcutHits,
     /// List or remove this home's volumes on a connected node. Answered by [`Answer::Volumes`].
     Volumes(NamedNode, afield_link::resources::VolumeRequest),
+    /// List or read the files of a volume on a connected node. Answered by [`Answer::Copy`].
+    Copy(NamedNode, afield_link::copies::CopyRequest),
     /// Fetch the writes that a connected node has kept. Answered by [`Answer::Leftovers`].
     Recover(NamedNode, Recovery),
 }
@@ -176,6 +178,8 @@ pub struct RunRequest {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<Holdings>,
+    /// The files of its volumes that are copied home when it ends.
+    pub copies: Vec<afield_link::copies::Selection>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
     pub remedies: Remedies,
@@ -246,6 +250,8 @@ pub enum Answer {
     ShortcutHits(Vec<(String, Vec<u64>)>),
     /// The volumes that were listed or removed.
     Volumes(Result<Vec<afield_link::resources::Volume>, String>),
+    /// A listing of a volume's files, or their data.
+    Copy(Result<afield_link::copies::CopyReply, String>),
     /// The writes and jobs that remain on a node after a fetch.
     Leftovers(Result<afield_link::undelivered::Leftovers, String>),
     /// A message of a login for which [`Request::Nodes`] is waiting.

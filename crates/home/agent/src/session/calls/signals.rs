@@ -23,6 +23,7 @@ impl Calls {
             FromDeputy::Signal(info) => {
                 let signal = info.first_chunk().map_or(0, |number| i32::from_ne_bytes(*number));
                 if THAWING_SIGNALS.contains(&signal) {
+                    deputy.copies().inspect(|copies| copies.interrupt());
                     deputy.status.lock().mobility.swap.is_interrupted = true;
                     self.guests.events().emit(Event::Interrupted(deputy.pid))?;
                 }

@@ -136,6 +136,9 @@ impl Deaths {
         self.drains().reassign_files(&deputy);
         // The deputy may have been killed just now.
         self.drains().exited(&self.link, self.export.files(), pid, status);
+        if deputy.copies().is_some() {
+            return self.dismiss_after_copies(&deputy, status);
+        }
         if supervisor.is_none() {
             return dismiss(self.guests.channels(), &deputy, status);
         }
@@ -273,7 +276,11 @@ impl Deaths {
 }
 
 /// Makes a deputy exit like its guest.
-fn dismiss(channels: &Channels, deputy: &Arc<DeputyEntry>, status: i32) -> Result<(), SessionError> {
+pub(super) fn dismiss(
+    channels: &Channels,
+    deputy: &Arc<DeputyEntry>,
+    status: i32,
+) -> Result<(), SessionError> {
     debug_assert!(
         !matches!(deputy.phase(), Phase::Starting | Phase::Running),
         "a deputy must not exit before its guest"

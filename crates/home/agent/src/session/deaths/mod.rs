@@ -5,6 +5,7 @@
 //! files, and have it end a job.
 
 mod confirmations;
+mod copies;
 mod debts;
 mod drains;
 mod evictions;

@@ -56,6 +56,7 @@ impl Deaths {
             self.guests.streams().discard(deputy.pid);
         }
         for deputy in self.guests.all_deputies() {
+            self.abandon_copies(&deputy);
             self.dismiss_at_end(&deputy);
         }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use afield_abi::syscalls::nr;
+use afield_confine::copies::has_other_files;
 use afield_confine::files::stored_path;
 use afield_confine::paths::enters;
 use afield_confine::targets;
@@ -51,8 +52,8 @@ impl Stamp {
 }
 
 /// Returns a message for each directory of the node that hides files of home, or keeps the job from creating some.
-pub(crate) fn hidden_files(view: &View) -> impl Iterator<Item = String> {
-    view.resources.directories.iter().filter_map(|directory| {
+pub(crate) fn hidden_files(view: &View, state: &Path) -> impl Iterator<Item = String> {
+    view.resources.directories.iter().filter_map(move |directory| {
         let path = directory.target();
         // A path such as /data/sets mirrors the node's, and the user could not create its parent anyway.
         let missing = path
@@ -68,9 +69,7 @@ pub(crate) fn hidden_files(view: &View) -> impl Iterator<Item = String> {
             ));
         }
 
-        let has_files = path
-            .read_dir()
-            .map_or(path.exists(), |mut entries| entries.next().is_some());
+        let has_files = has_other_files(path, state);
         let path = presentable(&path.to_string_lossy());
         has_files.then(|| format!("the job sees the node's files in {path}, not those that home has there"))
     })

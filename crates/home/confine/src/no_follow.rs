@@ -1,9 +1,9 @@
-//! File operations that follow no symbolic link, for trees that a restricted node can change at any time.
+//! File operations that follow no symbolic link, for trees that a node can change at any time.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read, Seek};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -103,10 +103,12 @@ pub fn duplicate(source: &Path, status: &Metadata, directory: &OwnedFd, name: &O
         mknodat(directory, name, FileType::Fifo, mode, 0)?;
     }
 
-    let time = Timespec {
-        tv_sec: status.mtime(),
-        tv_nsec: status.mtime_nsec(),
-    };
+    set_time(directory, name, (status.mtime(), status.mtime_nsec()))
+}
+
+/// Sets the times of a file or a symbolic link, in seconds and nanoseconds.
+pub fn set_time(directory: impl AsFd, name: &OsStr, (tv_sec, tv_nsec): (i64, i64)) -> io::Result<()> {
+    let time = Timespec { tv_sec, tv_nsec };
     let times = Timestamps {
         last_access: time,
         last_modification: time,

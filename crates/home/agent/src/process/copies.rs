@@ -1,0 +1,111 @@
+//! The state of a job whose volumes' files are copied home when it ends.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_link::copies::{Listing, Selection};
+use afield_proto::messages::RunRequest;
+use afield_sync::Mutex;
+use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use super::deputies::DeputyEntry;
+use super::job::Job;
+
+/// The node's listing of a selection, or why it has none.
+pub(crate) type Listed = Result<Listing, String>;
+
+#[derive(Debug)]
+pub(crate) struct Copies {
+    /// Each selection, and the nearest directory above its volume that existed when the job started.
+    pub selections: Vec<(Selection, PathBuf)>,
+    pub state: PathBuf,
+    pub umask: u32,
+    sender: SyncSender<Listed>,
+    listings: Mutex<Option<Receiver<Listed>>>,
+    /// The job's status, from its exit until its deputy is told.
+    status: Mutex<Option<i32>>,
+    is_interrupted: AtomicBool,
+}
+
+impl Copies {
+    pub fn selections(&self) -> Vec<Selection> {
+        self.selections
+            .iter()
+            .map(|(selection, _)| selection.clone())
+            .collect()
+    }
+
+    pub fn add_listing(&self, listing: Listed) {
+        if self.sender.try_send(listing).is_err() {
+            tracing::debug!("dropping a listing that no copy awaits");
+        }
+    }
+
+    /// Holds the job's status back. Returns the queue of listings.
+    pub fn begin(&self, status: i32) -> Option<Receiver<Listed>> {
+        // A signal so far was for the job.
+        self.is_interrupted.store(false, Ordering::Release);
+        *self.status.lock() = Some(status);
+        self.listings.lock().take()
+    }
+
+    /// Returns the status to the one caller that is to pass it on.
+    pub fn take_status(&self) -> Option<i32> {
+        self.status.lock().take()
+    }
+
+    pub fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::Release);
+    }
+
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted.load(Ordering::Acquire)
+    }
+}
+
+impl Job {
+    /// Accepts the request's selections for the volumes that the job really has.
+    pub(crate) fn plan_copies(&self, request: &RunRequest, state: &Path) {
+        let is_in_volume = |selection: &&Selection| {
+            let mut directories = request.view.resources.directories.iter();
+            selection.is_automatic
+                && directories.any(|it| it.source.is_none() && it.target == selection.target)
+        };
+        let with_project = |selection: &Selection| {
+            let project = Path::new(&selection.target)
+                .ancestors()
+                .skip(1)
+                .find(|above| above.exists())?;
+            Some((selection.clone(), project.to_owned()))
+        };
+
+        // The request of a spread job's program may come from a restricted node's code.
+        let selections = Vec::from_iter(
+            request
+                .copies
+                .iter()
+                .filter(is_in_volume)
+                .filter_map(with_project),
+        );
+        if selections.is_empty() || self.supervisor.is_some() {
+            return;
+        }
+        let (sender, listings) = sync_channel(selections.len());
+        self.copies.get_or_init(|| Copies {
+            selections,
+            state: state.into(),
+            umask: request.spawn.umask,
+            sender,
+            listings: Mutex::new(Some(listings)),
+            status: Mutex::default(),
+            is_interrupted: AtomicBool::new(false),
+        });
+    }
+}
+
+impl DeputyEntry {
+    /// Returns the copies that follow this process's exit.
+    pub(crate) fn copies(&self) -> Option<&Copies> {
+        self.job_record.copies.get().filter(|_| self.pid == self.job)
+    }
+}

@@ -1,0 +1,193 @@
+//! Copies the files that `copy` in `afield.toml` selects, between a job's exit and its deputy's.
+//!
+//! The exit has been recorded by then, so nothing that goes wrong here changes the job's status. The copy has a thread of its
+//! own, and delays no other job.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_confine::copies::{Cause, CopyError, Destination, copy_changes};
+use afield_link::copies::{CopyReply, CopyRequest};
+use afield_link::wire::presentable;
+use afield_proto::messages::ToDeputy;
+use afield_sync::mpsc::{Receiver, RecvTimeoutError, channel};
+
+use super::Deaths;
+use super::exits::dismiss;
+use crate::process::copies::{Copies, Listed};
+use crate::process::deputies::DeputyEntry;
+use crate::session::error::SessionError;
+use crate::session::export::Export;
+use crate::session::guests::Guests;
+use crate::session::link::NodeLink;
+use crate::session::outages::Outages;
+use crate::threads::small_thread;
+
+/// Maximum time for all of a job's copies.
+const COPY_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// The time after which the job's terminal says what it is waiting for.
+const SILENT_TIME_MAX: Duration = Duration::from_secs(3);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum number of messages about one volume.
+const PROBLEMS_MAX: usize = 5;
+
+impl Deaths {
+    /// Lets the deputy of a job's first process exit once the job's copies are made.
+    pub(super) fn dismiss_after_copies(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        status: i32,
+    ) -> Result<(), SessionError> {
+        let Some(listings) = deputy.copies().and_then(|copies| copies.begin(status)) else {
+            return Ok(());
+        };
+        self.guests.channels().tell(deputy, &ToDeputy::KeepStderr)?;
+
+        let copier = Copier {
+            deputy: Arc::clone(deputy),
+            link: Arc::clone(&self.link),
+            export: Arc::clone(&self.export),
+            guests: Arc::clone(&self.guests),
+            outages: Arc::clone(&self.outages),
+            began: Instant::now(),
+            has_spoken: Cell::new(false),
+        };
+        if let Err(error) = small_thread("copies").spawn(move || copier.run(&listings)) {
+            finish(
+                &self.guests,
+                deputy,
+                vec![format!("cannot copy files from the volumes: {error}")],
+            );
+        }
+        Ok(())
+    }
+
+    /// Gives a deputy its status if its session has ended during the copies.
+    pub(super) fn abandon_copies(&self, deputy: &Arc<DeputyEntry>) {
+        let text = "cannot copy files from the volumes: the session has ended; the next job copies them";
+        finish(&self.guests, deputy, vec![text.to_owned()]);
+    }
+}
+
+/// Shows `notices` and dismisses the deputy, if it is still waiting for its copies.
+fn finish(guests: &Guests, deputy: &Arc<DeputyEntry>, notices: Vec<String>) {
+    // The session's end waits for this as for a file request.
+    guests.serving().begin();
+    if let Some(status) = deputy.copies().and_then(Copies::take_status) {
+        let channels = guests.channels();
+        for text in notices {
+            guests.end_on_error(channels.tell(deputy, &ToDeputy::Notice(text)));
+        }
+        guests.end_on_error(dismiss(channels, deputy, status));
+        channels.send_queued();
+    }
+    guests.serving().finish();
+}
+
+struct Copier {
+    deputy: Arc<DeputyEntry>,
+    link: Arc<NodeLink>,
+    export: Arc<Export>,
+    guests: Arc<Guests>,
+    outages: Arc<Outages>,
+    began: Instant,
+    has_spoken: Cell<bool>,
+}
+
+impl Copier {
+    fn run(&self, listings: &Receiver<Listed>) {
+        let notices = self.deputy.copies().map(|copies| self.copy(copies, listings));
+        finish(&self.guests, &self.deputy, notices.unwrap_or_default());
+    }
+
+    fn copy(&self, copies: &Copies, listings: &Receiver<Listed>) -> Vec<String> {
+        let home = Destination {
+            guard: self.export.guard(),
+            state: &copies.state,
+            umask: copies.umask,
+        };
+        let source = |request| self.ask(copies, request);
+
+        let mut notices = Vec::new();
+        for (selection, project) in &copies.selections {
+            let failure = |cause| CopyError {
+                path: Path::new(&selection.target).into(),
+                cause,
+            };
+            let problems = match self.wait(copies, listings) {
+                // A copy would bring back a project that the user has just removed.
+                Ok(Ok(_)) if !project.exists() => continue,
+                Ok(Ok(listing)) => copy_changes(home, &source, selection, listing),
+                Ok(Err(why)) => vec![failure(Cause::Node(presentable(&why)))],
+                // The next listing would be taken for the wrong selection.
+                Err(cause) => return [notices, vec![failure(cause).to_string()]].concat(),
+            };
+
+            notices.extend(problems.iter().take(PROBLEMS_MAX).map(ToString::to_string));
+            if problems.len() > PROBLEMS_MAX {
+                notices.push(format!("cannot copy {} more", problems.len() - PROBLEMS_MAX));
+            }
+        }
+        notices
+    }
+
+    fn ask(&self, copies: &Copies, request: CopyRequest) -> Result<CopyReply, Cause> {
+        self.check_time()?;
+        let (sender, replies) = channel();
+        // The receiver is gone if the wait has ended.
+        let sent = self
+            .link
+            .node()
+            .copy_then(request, move |reply| drop(sender.send(reply)));
+        sent.map_err(|error| Cause::Node(error.to_string()))?;
+
+        let reply = self.wait(copies, &replies)?.map_err(|error| error.to_string());
+        reply.flatten().map_err(|why| Cause::Node(presentable(&why)))
+    }
+
+    fn wait<T: Send + 'static>(&self, copies: &Copies, queue: &Receiver<T>) -> Result<T, Cause> {
+        loop {
+            let error = match queue.recv_timeout(POLL_INTERVAL) {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+
+            if copies.is_interrupted() || !self.guests.deputies().contains(&self.deputy) {
+                return Err(Cause::Interrupted);
+            }
+            if error == RecvTimeoutError::Disconnected
+                || self.guests.is_over()
+                || self.outages.contact().is_lost()
+            {
+                let name = self.link.name();
+                return Err(Cause::Node(format!(
+                    "no contact with node {name}; the next job copies the files"
+                )));
+            }
+            self.check_time()?;
+        }
+    }
+
+    fn check_time(&self) -> Result<(), Cause> {
+        let elapsed = self.began.elapsed();
+        if elapsed > SILENT_TIME_MAX && !self.has_spoken.replace(true) {
+            let text =
+                "the job has ended; copying the files that `copy` in afield.toml selects (Ctrl-C skips them)";
+            let shown = self.guests.notices().on_terminal(&self.deputy, text.to_owned());
+            self.guests.end_on_error(shown);
+        }
+
+        match elapsed < COPY_TIME_MAX {
+            true => Ok(()),
+            false => Err(Cause::Node(format!(
+                "the transfer has taken more than {} s: narrow the patterns of `copy` in afield.toml",
+                COPY_TIME_MAX.as_secs()
+            ))),
+        }
+    }
+}

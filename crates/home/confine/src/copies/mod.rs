@@ -1,0 +1,152 @@
+//! Copies files from a volume to the same paths at home: on request with `--copy`, and automatically when a job ends.
+//!
+//! | step | module |
+//! |---|---|
+//! | The node lists the selected files. Home accepts only paths that the patterns select. | `listing` |
+//! | Home decides which it wants, and checks that they may go there. | `requested`, `automatic` |
+//! | It reads them into a private directory, under numbers. The node leaves out those that a job is writing. | `stage` |
+//! | It notes them as its own, to tell them from the user's files later. | `record` |
+//! | It renames them into place, and follows no link on the way. No file is ever half written. | `stage` |
+//!
+//! A restricted node can change the working tree meanwhile, so its files are staged in afield's state directory, which no grant
+//! covers. Each must be one that a job could create itself.
+
+mod automatic;
+mod listing;
+mod record;
+mod requested;
+mod stage;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use afield_link::copies::{AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest};
+use afield_link::wire::plain_error;
+use afield_linux::Errno;
+use afield_text::{printable, shell_word};
+use afield_view::{Access, Guard};
+
+pub use automatic::copy_changes;
+pub use record::has_other_files;
+pub use requested::{Copied, Outcome, copy_requested};
+
+/// Sends a request to the node, and waits for its reply.
+pub type Source<'a> = &'a dyn Fn(CopyRequest) -> Result<CopyReply, Cause>;
+
+/// The settings with which home stores copies.
+#[derive(Clone, Copy)]
+pub struct Destination<'a> {
+    /// The limits of the node.
+    pub guard: &'a Guard,
+    /// afield's state directory.
+    pub state: &'a Path,
+    pub umask: u32,
+}
+
+/// Why a file, or a whole volume, was not copied.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", printable(&format!("cannot copy {}: {cause}", path.components().as_path().display())))]
+pub struct CopyError {
+    pub path: PathBuf,
+    pub cause: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Cause {
+    #[error("{}", describe(.0))]
+    Io(#[from] io::Error),
+    /// Holds the node's words, or the reason why it cannot be asked.
+    #[error("{0}")]
+    Node(String),
+    #[error("the node has sent an invalid reply: check that it runs this version of afield")]
+    Protocol,
+    #[error("the copy was interrupted")]
+    Interrupted,
+    #[error("the volume has no such file")]
+    NoMatch,
+    #[error("there are too many files: copy them in parts")]
+    TooMany,
+    #[error(
+        "`copy` in afield.toml matches more than {AUTOMATIC_FILES_MAX} files or {} MiB there: narrow its patterns",
+        AUTOMATIC_BYTES_MAX >> 20
+    )]
+    Excessive,
+    #[error("it is a device: name other paths")]
+    Device,
+    #[error("it is a directory on only one side: move home's away")]
+    OtherKind,
+    #[error("home's file is newer: replace it with --force")]
+    Newer,
+    #[error("a job is writing it: copy it again once the job has closed it")]
+    Busy,
+    #[error("it belongs with {}, which was skipped", .0.display())]
+    Companion(PathBuf),
+    #[error(
+        "home has the journal of another version, which would damage it: close the programs that use it, or remove {}",
+        shell_word(.0)
+    )]
+    ForeignJournal(PathBuf),
+    #[error("it would damage home's version of {}: copy them together", .0.display())]
+    ForeignDatabase(PathBuf),
+    #[error(
+        "it may configure a repository, and the node is restricted: name other paths, or set `hooks = true` for the node"
+    )]
+    ConfiguresRepository,
+    #[error(
+        "restricted node {} may not write there: name other paths, run this in the project's directory, or see `afield node allow`",
+        shell_word(.0.as_ref())
+    )]
+    NotGranted(String),
+    #[error(
+        "home has files of its own there, so `copy` in afield.toml leaves the directory alone; it resumes once you remove them"
+    )]
+    OtherFiles,
+    #[error("{}: {}", .0.display(), describe(.1))]
+    State(PathBuf, #[source] io::Error),
+    #[error("{} is damaged, or from a newer afield: upgrade afield, or remove that file and the copies", .0.display())]
+    Format(PathBuf),
+    #[error("another copy to that directory has not finished: try again afterwards")]
+    Locked,
+}
+
+fn describe(error: &io::Error) -> String {
+    Errno::of(error).map_or_else(|| error.to_string(), plain_error)
+}
+
+fn at<E: Into<Cause>>(path: &Path) -> impl Fn(E) -> CopyError {
+    |cause| CopyError {
+        path: path.to_owned(),
+        cause: cause.into(),
+    }
+}
+
+/// Turns the error for a missing file into `None`.
+fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Destination<'_> {
+    /// Fails unless the node may put a file at `path`.
+    fn check_grant(&self, path: &Path, is_directory: bool) -> Result<(), CopyError> {
+        let guard = self.guard;
+        let Some(restriction) = guard.view().restrictions.first() else {
+            return Ok(());
+        };
+
+        if guard.is_metadata(path) || guard.view().repositories().any(|roles| roles.protects(path)) {
+            return Err(at(path)(Cause::ConfiguresRepository));
+        }
+        match guard.access(path) == Access::Write && (is_directory || guard.check_rename(path).is_ok()) {
+            true => Ok(()),
+            false => Err(at(path)(Cause::NotGranted(restriction.node.clone()))),
+        }
+    }
+}
+
+/// Returns the path at home of a path in a volume, without a trailing slash.
+fn place(volume: &Path, member: impl AsRef<Path>) -> PathBuf {
+    volume.iter().chain(member.as_ref()).collect()
+}

@@ -1,0 +1,113 @@
+//! The messages with which home copies files from a volume.
+//!
+//! The node lists the files that match some patterns, and home then reads those that it wants. When a job ends, the node
+//! sends a listing unasked, so home waits for the node only if something has changed.
+
+use std::ffi::OsString;
+
+use serde::{Deserialize, Serialize};
+
+use crate::contents::Hash;
+
+/// Maximum number of files in an [automatic](Selection::is_automatic) selection.
+pub const AUTOMATIC_FILES_MAX: usize = 4096;
+
+/// Maximum size of those files together.
+pub const AUTOMATIC_BYTES_MAX: u64 = 64 << 20;
+
+/// Maximum number of files in one [`CopyRequest::Read`].
+pub const READ_FILES_MAX: usize = 1024;
+
+/// Some of a volume's files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    /// The path at which jobs see the volume.
+    pub target: OsString,
+    pub patterns: Vec<Pattern>,
+    /// Set for the copy at a job's end. Its listing has only regular files, with their digests, and no second part.
+    pub is_automatic: bool,
+}
+
+/// A pattern for paths relative to a volume. The empty one matches the volume itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pattern {
+    pub text: OsString,
+    pub excludes: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyRequest {
+    /// Lists the selected paths that follow `after`.
+    List {
+        selection: Selection,
+        after: Option<OsString>,
+    },
+    /// Reads as much of these files as fits in a reply, beginning at `offset` in the first.
+    Read {
+        target: OsString,
+        files: Vec<(OsString, Stamp)>,
+        offset: u64,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyReply {
+    Listing(Listing),
+    Parts(Vec<Part>),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing {
+    /// In the order of `Path`, where a directory's contents follow it directly.
+    pub entries: Vec<Entry>,
+    pub is_complete: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Relative to the volume.
+    pub path: OsString,
+    pub kind: EntryKind,
+    /// The permission bits.
+    pub mode: u32,
+    pub stamp: Stamp,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryKind {
+    Directory,
+    File {
+        has_hard_links: bool,
+        digest: Option<Hash>,
+    },
+    Link(OsString),
+    Fifo,
+    Device,
+    /// Holds the reason. If it is a directory, selected files may be in it.
+    Unreadable(String),
+}
+
+/// Identifies one version of a file. Times are seconds and nanoseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Stamp {
+    pub inode: u64,
+    pub bytes: u64,
+    pub modified: (i64, i64),
+    pub changed: (i64, i64),
+}
+
+/// A part of the answer to [`CopyRequest::Read`]. After any but `Data`, the next file begins.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Part {
+    /// Holes are omitted.
+    Data {
+        offset: u64,
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
+    /// The data was that of the requested version.
+    End,
+    /// The file is open for writing, or no longer has that version.
+    Busy,
+    Failed(String),
+}

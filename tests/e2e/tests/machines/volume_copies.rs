@@ -1,0 +1,77 @@
+//! Copies from a volume: the key `copy` in `afield.toml`, and `afield node volumes --copy`.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, require, script};
+
+/// Runs a function of `scenarios.sh`. A second argument is the project's value of `contain`.
+fn scenario(arguments: &[&str]) {
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());
+    let words = [
+        "env",
+        &path,
+        "bash",
+        "-c",
+        script!("volume_copies/scenarios.sh"),
+        "bash",
+    ];
+
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = words.iter().chain(arguments).map(Into::into).collect();
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn a_contained_jobs_outputs_come_home() {
+    scenario(&["mirrored"]);
+}
+
+#[test]
+fn an_uncontained_jobs_outputs_come_home() {
+    scenario(&["mirrored", "false"]);
+}
+
+#[test]
+fn a_directory_with_the_users_files_is_left_alone() {
+    scenario(&["left_alone"]);
+}
+
+#[test]
+fn a_failed_copy_is_reported_and_keeps_the_status() {
+    scenario(&["failing", "false"]);
+}
+
+#[test]
+fn the_status_outlasts_a_session_that_ends_during_the_copy() {
+    require(&["flock"]);
+    scenario(&["stopped"]);
+}
+
+#[test]
+fn jobs_that_overlap_copy_only_whole_files() {
+    scenario(&["concurrent"]);
+}
+
+#[test]
+fn an_editor_gets_its_files_and_home_still_builds_everything() {
+    require(&["cmake", "make", "cc"]);
+    scenario(&["editor"]);
+}
+
+#[test]
+fn a_requested_copy_takes_patterns_and_follows_named_links() {
+    scenario(&["patterns"]);
+}
+
+#[test]
+fn a_requested_copy_skips_what_a_job_is_writing() {
+    scenario(&["busy"]);
+}
+
+#[test]
+fn a_database_never_meets_another_versions_journal() {
+    require(&["python3"]);
+    scenario(&["journals"]);
+}
