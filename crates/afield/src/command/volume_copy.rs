@@ -48,7 +48,7 @@ pub fn copy(
     let ending = ENDING_SIGNALS
         .into_iter()
         .fold(0, |set, signal| set | signals::only(signal));
-    signals::set_blocked(blocked | ending & !signals::ignored());
+    signals::set_blocked(blocked | (ending & !signals::ignored()));
     let outcome = copy_requested(home, &source, &selections, choice.force);
     signals::set_blocked(blocked);
 

@@ -15,11 +15,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// What SQLite and DuckDB append to a database's name for the changes that they will apply to it.
-pub const JOURNALS: [&str; 3] = ["-wal", "-journal", ".wal"];
-
-/// Likewise for SQLite's index of a journal, which it can rebuild.
-const JOURNAL_INDEX: &str = "-shm";
+/// What SQLite and DuckDB append to a database's name for the changes that they will apply to it, and for an index of those.
+pub const JOURNALS: [&str; 4] = ["-wal", "-journal", ".wal", "-shm"];
 
 const ANY_DEPTH: &str = "**";
 
@@ -122,8 +119,7 @@ pub fn database_of(journal: &Path) -> Option<PathBuf> {
 
 /// Returns one path for a database and all the files that belong to it. For any other file, that is its own.
 pub fn family_of(path: &Path) -> PathBuf {
-    let database = database_of(path).or_else(|| without(path, JOURNAL_INDEX));
-    database.unwrap_or_else(|| path.to_owned())
+    database_of(path).unwrap_or_else(|| path.to_owned())
 }
 
 fn without(path: &Path, suffix: &str) -> Option<PathBuf> {
