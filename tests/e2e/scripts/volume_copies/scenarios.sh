@@ -117,18 +117,21 @@ failing() {
 # Another copy has the directory, so the job's own is still waiting when its session ends.
 stopped() {
     approve '"v/*.h"'
-    exec 9> "$(echo "${XDG_STATE_HOME:-$HOME/.local/state}"/afield/copies/*.lock)"
-    flock 9
-    in_volume 'echo 1 > a.h; exit 7' 9>&- 2> "$said" &
+    lock=$(echo "${XDG_STATE_HOME:-$HOME/.local/state}"/afield/copies/*.lock)
+    has_users() { (($(find /proc/[0-9]*/fd -lname "$lock" 2> /dev/null | wc -l || :) == $1)); }
+    mkfifo ../unlock
+    flock -o "$lock" sh -c ': > ../locked; read x < ../unlock' &
+    await test -e ../locked
+    in_volume 'echo 1 > a.h; exit 7' 2> "$said" &
     job=$!
-    await sh -c 'afield log | grep -Eq "(status|exit).* 7"'
+    await has_users 2
     afield agent stop --force
     status=0
     wait $job || status=$?
     expect $status 7
     grep -q 'the session has ended' "$said"
 
-    exec 9>&-
+    echo > ../unlock
     run true
     expect "$(< v/a.h)" 1
 }

@@ -161,10 +161,7 @@ impl<'a> Update<'a> {
         entries: &mut Entries,
         time: (i64, i64),
     ) -> Result<(Stage<'a>, Skipped), CopyError> {
-        for (member, entry) in entries.iter() {
-            let is_directory = entry.kind == EntryKind::Directory;
-            self.home.check_grant(&place(self.volume, member), is_directory)?;
-        }
+        self.home.check_grants(self.volume, entries)?;
 
         // An agent that was killed has left its stage.
         let directory = self.locked.scratch_path();

@@ -17,15 +17,18 @@ mod record;
 mod requested;
 mod stage;
 
+use std::ffi::{CStr, OsStr};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use afield_link::copies::{AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest};
+use afield_link::copies::{AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest, EntryKind};
 use afield_link::wire::plain_error;
 use afield_linux::Errno;
 use afield_text::{printable, shell_word};
 use afield_view::{Access, Guard};
 
+use self::listing::Entries;
 pub use automatic::copy_changes;
 pub use record::has_other_files;
 pub use requested::{Copied, Outcome, copy_requested};
@@ -129,6 +132,26 @@ fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 impl Destination<'_> {
+    /// Fails unless the node may create all of `entries`, so that no refusal comes when some have been copied.
+    fn check_grants(&self, volume: &Path, entries: &Entries) -> Result<(), CopyError> {
+        for (member, entry) in entries {
+            let path = &place(volume, member);
+            self.check_grant(path, entry.kind == EntryKind::Directory)?;
+
+            let find = |name: &CStr| -> Result<(), Errno> {
+                let other = member.with_file_name(OsStr::from_bytes(name.to_bytes()));
+                match other != *member && entries.contains_key(&other) {
+                    true => Ok(()),
+                    false => Ok(volume.join(other).symlink_metadata().map(drop)?),
+                }
+            };
+            if self.guard.admit_name(path, find).err() == Some(Errno::EROFS) {
+                return Err(at(path)(Cause::ConfiguresRepository));
+            }
+        }
+        Ok(())
+    }
+
     /// Fails unless the node may put a file at `path`.
     fn check_grant(&self, path: &Path, is_directory: bool) -> Result<(), CopyError> {
         let guard = self.guard;

@@ -27,6 +27,7 @@ pub(super) const FILES_MAX: usize = 8192;
 /// The number of entries after which a directory counts as having other files.
 const ENTRIES_MAX: usize = 1 << 16;
 
+const SURVEYS_MAX: usize = 16;
 const LOCK_TIME_MAX: Duration = Duration::from_secs(120);
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -94,11 +95,25 @@ pub(super) struct Survey {
 /// Returns whether home's `directory` holds any file other than afield's untouched copies and editors' caches, or may do so.
 /// `state` is afield's state directory.
 pub fn has_other_files(directory: &Path, state: &Path) -> bool {
-    let record = Record::load(&path_of(directory, state), directory).unwrap_or_else(|cause| {
-        tracing::debug!("no file in {} counts as a copy: {cause}", directory.display());
-        Record::new(directory)
-    });
-    record.survey().has_others
+    let load = || {
+        Record::load(&path_of(directory, state), directory).unwrap_or_else(|cause| {
+            tracing::debug!("no file in {} counts as a copy: {cause}", directory.display());
+            Record::new(directory)
+        })
+    };
+
+    // Without the lock, a file may be that of a copy which has begun since the record was read.
+    let mut record = load();
+    for _ in 0..SURVEYS_MAX {
+        if !record.survey().has_others {
+            return false;
+        }
+        let former = std::mem::replace(&mut record, load());
+        if former.files == record.files {
+            break;
+        }
+    }
+    true
 }
 
 /// Returns whether a file is known to be an untouched copy.

@@ -3,15 +3,12 @@
 //! Nothing at home changes until the files of all volumes have been checked and have arrived. A database is known by the
 //! names of its journals, since an encrypted one has no signature.
 
-use std::ffi::{CStr, OsStr};
 use std::fs::{DirBuilder, Metadata};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use afield_link::copies::{Entry, EntryKind, Selection};
-use afield_linux::Errno;
 use afield_patterns::{JOURNALS, family_of};
 use rustix::fs::{Access, access};
 
@@ -163,9 +160,9 @@ impl<'a> Plan<'a> {
         }
         leave_out(&mut self.entries, &mut self.skipped);
 
+        self.home.check_grants(self.volume, &self.entries)?;
         self.entries.iter().try_for_each(|(member, entry)| {
             let path = &place(self.volume, member);
-            self.home.check_grant(path, entry.kind == EntryKind::Directory)?;
             self.check_entry(member, entry, path).map_err(at(path))
         })
     }
@@ -194,9 +191,6 @@ impl<'a> Plan<'a> {
         if entry.kind == EntryKind::Device {
             return Err(Cause::Device);
         }
-        if self.completes_repository(member, path) {
-            return Err(Cause::ConfiguresRepository);
-        }
 
         // A link is younger than its data, which may now take the place of the link's own copy.
         let is_newer = |old: &Metadata| {
@@ -212,17 +206,5 @@ impl<'a> Plan<'a> {
                 Ok(access(directory, Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from)?)
             }
         }
-    }
-
-    /// Predicts a refusal during the installation, when other files would have been copied already.
-    fn completes_repository(&self, member: &Path, path: &Path) -> bool {
-        let find = |name: &CStr| {
-            let other: PathBuf = member.with_file_name(OsStr::from_bytes(name.to_bytes()));
-            match other != member && self.entries.contains_key(&other) {
-                true => Ok(()),
-                false => Ok(self.volume.join(other).symlink_metadata().map(drop)?),
-            }
-        };
-        self.home.guard.admit_name(path, find).err() == Some(Errno::EROFS)
     }
 }
