@@ -118,13 +118,13 @@ failing() {
 stopped() {
     approve '"v/*.h"'
     lock=$(echo "${XDG_STATE_HOME:-$HOME/.local/state}"/afield/copies/*.lock)
-    has_users() { (($(find /proc/[0-9]*/fd -lname "$lock" 2> /dev/null | wc -l || :) == $1)); }
+    is_wanted() { (($(find /proc/[0-9]*/task/*/fd -lname "$lock" 2> /dev/null | wc -l || :) > 1)); }
     mkfifo ../unlock
     flock -o "$lock" sh -c ': > ../locked; read x < ../unlock' &
     await test -e ../locked
     in_volume 'echo 1 > a.h; exit 7' 2> "$said" &
     job=$!
-    await has_users 2
+    await is_wanted
     afield agent stop --force
     status=0
     wait $job || status=$?
