@@ -35,8 +35,7 @@ copies() {
     printf '%s\n' 'volumes = ["v"]' 'copy = ["v"]' > afield.toml
     afield init --approve
     afield run --on big true 2> "$said"
-    grep -q 'configure a repository' "$said"
-    test ! -e v
+    expect "$(sed 's/.*: it may \(configure a repository\).*/\1/' "$said"; ls)" $'configure a repository\nafield.toml\nlink'
     afield run --on big rm -r v/a v/b
     expect "$(ls -A v)" plain
 }

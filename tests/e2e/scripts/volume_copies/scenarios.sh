@@ -175,7 +175,7 @@ END
     afield init --approve
     build='cmake -B build && cmake --build build'
     run sh -c "$build; mkdir -p build/_deps/x-src/include; touch build/_deps/x-src/private.h build/_deps/x-src/include/x.h"
-    expect "$(find build -type f -printf '%P\n' | LC_ALL=C sort | xargs)" '_deps/x-src/include/x.h compile_commands.json config.h made.h'
+    expect "$(find build -type f -printf '%P\n' | LC_ALL=C sort | xargs)" '_deps/x-src/include/x.h cmake_install.cmake compile_commands.json config.h made.h'
 
     # The edit precedes the copy, as one during a job does.
     echo 2 > made.in

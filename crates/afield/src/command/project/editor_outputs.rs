@@ -19,7 +19,12 @@ copy = [
 
 /// Each line's prefix, its patterns below the volume, and what they are for.
 const LINES: [(&str, &[&str], &str); 4] = [
-    ("", &["**/compile_commands.json"], "the compilation database"),
+    // clangd enters the directory of each command, and CMake writes the second file to all of those.
+    (
+        "",
+        &["**/compile_commands.json", "**/cmake_install.cmake"],
+        "the compilation database, and its directories",
+    ),
     (
         "",
         &["**/*.h", "**/*.hh", "**/*.hpp", "**/*.hxx", "**/*.inc"],

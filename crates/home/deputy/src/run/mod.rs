@@ -571,6 +571,7 @@ impl Attempt<'_> {
         let loss = RootDeputySetup {
             may_buffer: true,
             is_contained: self.job.containment.is_some(),
+            has_copies: !self.job.copies.is_empty(),
             channel,
             incoming,
             inventory: std::mem::take(&mut snapshot.inventory),
@@ -626,6 +627,8 @@ struct RootDeputySetup {
     /// a semaphore need each read and write to take effect while they hold it.
     may_buffer: bool,
     is_contained: bool,
+    /// Whether files are copied home after its exit, which may have to be reported.
+    has_copies: bool,
     channel: OwnedFd,
     incoming: Incoming,
     inventory: Inventory,
@@ -660,7 +663,7 @@ impl RootDeputySetup {
             dump_directory: Arc::new(self.dump_directory),
         })?;
 
-        if self.is_contained {
+        if self.is_contained || self.has_copies {
             deputy
                 .user
                 .set_stderr_linger(crate::user::CONTAINED_STDERR_LINGER);

@@ -59,6 +59,7 @@ pub fn main(words: &[OsString]) -> Result<Infallible, String> {
         incoming,
         inventory: order.inventory,
         is_contained: false,
+        has_copies: false,
         may_buffer: !order.has_semaphores,
         handle_first: order.handle_first,
         name: String::from_utf8_lossy(&order.name).into_owned(),
