@@ -462,6 +462,7 @@ fn call_every_procedure(s: &mut Scene) {
             ),
             "deserted" => home.deserted(afield_linux::Pid::new(pid)),
             "keep_stderr" => home.keep_stderr(afield_linux::Pid::new(pid)),
+            "listed" => home.listed(afield_linux::Pid::new(pid), Ok(Default::default())),
             "starves" => home.starves(afield_linux::Pid::new(pid)),
             "clocks" => home
                 .begin_clocks(afield_linux::Pid::new(pid))
