@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use afield_link::resources::DIRECTORIES_MAX;
 use afield_text::printable;
 
-use super::{makefile, tracked};
+use super::{editor_outputs, makefile, tracked};
 use crate::command::git::tracked_in;
 use crate::command::resources::target_of;
 use crate::config::project::{CACHES, NAME};
@@ -119,6 +119,7 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         HEAD,
         &list(VOLUMES, &volumes),
         &omitted_volumes,
+        &editor_outputs::propose(root, volumes.iter().map(|(path, _)| path.as_str())),
         &list(OWN, &own),
         &omitted_own,
         PORTS,

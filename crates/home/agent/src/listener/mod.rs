@@ -24,7 +24,6 @@ use afield_proto::place::Place;
 use afield_proto::reports::{NodeStatus, Status};
 use afield_sync::Mutex;
 use afield_view::View;
-use afield_view::told::Told;
 
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
@@ -299,6 +298,10 @@ impl Listener {
                 let volumes = self.connections.volumes(&node, request);
                 reply(&socket, Answer::Volumes(as_text(volumes)))
             }
+            Request::Copy(node, request) => {
+                let copied = self.connections.copy(&node, request);
+                reply(&socket, Answer::Copy(as_text(copied)))
+            }
             Request::Storage(node, request) => {
                 let stored = self.connections.storage(&node, request);
                 reply(&socket, Answer::Stored(as_text(stored)))
@@ -568,8 +571,8 @@ impl Listener {
                     return refuse(format!("--checkpoint-every cannot save this job: {why}"));
                 }
 
-                let told = Told::new(&self.connections.options.state);
-                for text in session.export.directory_notices(&request.view, &told) {
+                let state = &self.connections.options.state;
+                for text in session.export.directory_notices(&request.view, state) {
                     tell(ToDeputy::Notice(text))?;
                 }
                 let supervisor = jailer
@@ -596,6 +599,7 @@ impl Listener {
 
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
+                job.plan_copies(&request, &self.connections.options.state);
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.link.welcome().cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.
                 if self.migrator.schedules.covers(pid) {

@@ -17,6 +17,7 @@ use afield_streams::table::Exit;
 use afield_sync::{Mutex, rank};
 use afield_view::ShownDenials;
 
+use super::copies::Copies;
 use super::refusals::Refusals;
 use super::servers::ServerUse;
 use super::supervisor::Supervisor;
@@ -61,6 +62,8 @@ pub struct Job {
     pub(crate) has_mapping_warning: AtomicBool,
     /// Set once a job with directories of the node has connected to a server at home.
     pub(crate) server_use: OnceLock<ServerUse>,
+    /// Set if files of its volumes are copied home when it ends.
+    pub(crate) copies: OnceLock<Copies>,
 }
 
 /// Shows a message for a job whose first process has moved home, and keeps that process from exiting with 0. Returns false
@@ -111,6 +114,7 @@ impl Job {
             native_first: OnceLock::new(),
             has_mapping_warning: AtomicBool::new(false),
             server_use: OnceLock::new(),
+            copies: OnceLock::new(),
         })
     }
 

@@ -17,6 +17,8 @@ use afield_proto::text::strip_os_error_codes;
 use afield_text::printable;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
+use super::job::Job;
+
 /// The sockets below these paths answer queries or take messages, and libraries connect to them unasked.
 const SYSTEM_SERVICES: [&str; 6] = [
     "/dev/log",
@@ -53,24 +55,28 @@ impl ServerUse {
         })
     }
 
-    /// Returns the warnings for the job's end. This walks home's directories.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.directories.iter().filter_map(|directory| {
-            let verb = match has_changed(directory, self.since) {
-                Ok(false) => return None,
-                Ok(true) => "has changed".to_owned(),
-                Err(error) => format!(
-                    "may have changed ({})",
-                    strip_os_error_codes(&error.to_string())
-                ),
-            };
-            Some(printable(&format!(
-                "home's {} {verb} while this job used {} at home. If a server such as sccache has written the \
+    fn warning(&self, directory: &Path) -> Option<String> {
+        let verb = match has_changed(directory, self.since) {
+            Ok(false) => return None,
+            Ok(true) => "has changed".to_owned(),
+            Err(error) => format!("may have changed ({})", strip_os_error_codes(&error.to_string())),
+        };
+        Some(printable(&format!(
+            "home's {} {verb} while this job used {} at home. If a server such as sccache has written the \
                  job's outputs there, the job has used the node's older files instead: turn that server off for jobs, \
                  or run them without the volume",
-                directory.display(),
-                self.socket
-            )))
+            directory.display(),
+            self.socket
+        )))
+    }
+}
+
+impl Job {
+    /// Returns the warnings for the job's end. This walks those of home's directories that `may_have_outputs`.
+    pub(crate) fn server_warnings(&self, may_have_outputs: impl Fn(&Path) -> bool) -> Vec<String> {
+        self.server_use.get().map_or_else(Vec::new, |server| {
+            let directories = server.directories.iter().filter(|it| may_have_outputs(it));
+            directories.filter_map(|it| server.warning(it)).collect()
         })
     }
 }

@@ -69,6 +69,8 @@ pub struct Job {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<afield_proto::messages::Holdings>,
+    /// The files of its volumes that are copied home when it ends.
+    pub copies: Vec<afield_link::copies::Selection>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
     pub remedies: afield_proto::messages::Remedies,
@@ -453,6 +455,7 @@ impl Attempt<'_> {
             stay: self.job.stay,
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
+            copies: self.job.copies.clone(),
             wants_advice: self.job.wants_advice,
             remedies: self.job.remedies,
             directory: snapshot.directory_fd.is_some(),
@@ -568,6 +571,7 @@ impl Attempt<'_> {
         let loss = RootDeputySetup {
             may_buffer: true,
             is_contained: self.job.containment.is_some(),
+            has_copies: !self.job.copies.is_empty(),
             channel,
             incoming,
             inventory: std::mem::take(&mut snapshot.inventory),
@@ -623,6 +627,8 @@ struct RootDeputySetup {
     /// a semaphore need each read and write to take effect while they hold it.
     may_buffer: bool,
     is_contained: bool,
+    /// Whether files are copied home after its exit, which may have to be reported.
+    has_copies: bool,
     channel: OwnedFd,
     incoming: Incoming,
     inventory: Inventory,
@@ -657,7 +663,7 @@ impl RootDeputySetup {
             dump_directory: Arc::new(self.dump_directory),
         })?;
 
-        if self.is_contained {
+        if self.is_contained || self.has_copies {
             deputy
                 .user
                 .set_stderr_linger(crate::user::CONTAINED_STDERR_LINGER);

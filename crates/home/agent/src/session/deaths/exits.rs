@@ -137,6 +137,9 @@ impl Deaths {
         self.drains().reassign_files(&deputy);
         // The deputy may have been killed just now.
         self.drains().exited(&self.link, self.export.files(), pid, status);
+        if deputy.copies().is_some() {
+            return self.dismiss_after_copies(&deputy, status);
+        }
         if pid == deputy.job && deputy.job_record.server_use.get().is_some() {
             self.dismiss_after_warnings(&deputy, status);
             return Ok(());
@@ -161,13 +164,7 @@ impl Deaths {
         let (guests, deputy) = (Arc::clone(&self.guests), Arc::clone(first));
         let finish = move || {
             let channels = guests.channels();
-            for text in deputy
-                .job_record
-                .server_use
-                .get()
-                .iter()
-                .flat_map(|it| it.warnings())
-            {
+            for text in deputy.job_record.server_warnings(|_| true) {
                 guests.end_on_error(channels.tell(&deputy, &ToDeputy::Notice(text)));
             }
             guests.end_on_error(dismiss(channels, &deputy, status));
@@ -305,7 +302,11 @@ impl Deaths {
 }
 
 /// Makes a deputy exit like its guest.
-fn dismiss(channels: &Channels, deputy: &Arc<DeputyEntry>, status: i32) -> Result<(), SessionError> {
+pub(super) fn dismiss(
+    channels: &Channels,
+    deputy: &Arc<DeputyEntry>,
+    status: i32,
+) -> Result<(), SessionError> {
     debug_assert!(
         !matches!(deputy.phase(), Phase::Starting | Phase::Running),
         "a deputy must not exit before its guest"

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use afield_abi::syscalls::nr;
+use afield_confine::copies::has_other_files;
 use afield_confine::files::stored_path;
 use afield_confine::paths::enters;
 use afield_confine::targets;
@@ -51,7 +52,7 @@ impl Stamp {
 }
 
 /// Returns a message if a directory of the node at `path` hides files of home, or keeps the job from creating some.
-pub(super) fn hidden_files(path: &Path) -> Option<String> {
+pub(super) fn hidden_files(path: &Path, state: &Path) -> Option<String> {
     // A path such as /data/sets mirrors the node's, and the user could not create its parent anyway.
     let missing = path
         .ancestors()
@@ -66,9 +67,7 @@ pub(super) fn hidden_files(path: &Path) -> Option<String> {
         ));
     }
 
-    let has_files = path
-        .read_dir()
-        .map_or(path.exists(), |mut entries| entries.next().is_some());
+    let has_files = has_other_files(path, state);
     let path = presentable(&path.to_string_lossy());
     has_files.then(|| format!("the job sees the node's files in {path}, not those that home has there"))
 }

@@ -22,12 +22,12 @@ use super::{Export, node_directories, unused_volumes};
 
 impl Export {
     /// Returns what a job with this `view` has to say about the node's directories.
-    pub(crate) fn directory_notices(&self, view: &View, told: &Told) -> Vec<String> {
-        let node = self.link.name();
+    pub(crate) fn directory_notices(&self, view: &View, state: &Path) -> Vec<String> {
+        let (node, told) = (self.link.name(), &Told::new(state));
         let mut notices = Vec::new();
         for directory in &view.resources.directories {
             let subject = format!("hidden {node} {}", directory.target().display());
-            let message = node_directories::hidden_files(directory.target());
+            let message = node_directories::hidden_files(directory.target(), state);
             notices.extend(told.news(&subject, Vec::from_iter(message)));
         }
 
@@ -42,8 +42,14 @@ impl Export {
         notices
     }
 
+    /// Remembers a directory that a copy may have created. Returns a message if the one before was removed during the job.
+    pub(crate) fn note_copies(&self, target: &Path, state: &Path) -> Option<String> {
+        let was_removed = target.exists() && self.note_hidden_directory(target, &Told::new(state));
+        was_removed.then(|| not_cleaned(target, self.link.name()))
+    }
+
     /// Remembers the directory that home now has behind a volume. Returns whether the one before is gone.
-    pub(crate) fn note_hidden_directory(&self, target: &Path, told: &Told) -> bool {
+    fn note_hidden_directory(&self, target: &Path, told: &Told) -> bool {
         let compare = || {
             let current = hidden_directory(target)?.map(|it| format!("{} {}", it.inode, it.birth_ns));
             let current = Vec::from_iter(current);
