@@ -34,6 +34,6 @@ pub mod kernel;
 pub mod paths;
 pub mod processes;
 pub mod program;
-mod repositories;
+pub mod repositories;
 pub mod requests;
 pub mod targets;

@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use afield_link::resources::{StorageRequest, VolumeRequest};
 use afield_link::wire;
 use afield_linux::{Pid, pidfd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -19,6 +20,7 @@ use crate::channel::{self, ChannelError, Incoming};
 use crate::freeze::{Freeze, Frozen};
 use crate::messages::{Answer, Greeting, Request};
 use crate::place::{NamedNode, Place};
+use crate::progress::Step;
 use crate::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 pub use crate::reports::Measured;
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
@@ -177,6 +179,11 @@ pub fn query_nodes(
         .socket
         .set_read_timeout(Some(time_max + ANSWER_TIME_MAX));
     limited.map_err(|source| conversation.io(source))?;
+    match &nodes[..] {
+        _ if purpose == Purpose::Monitor => {}
+        [node] => conversation.show(format!("node {}: connecting", node.name)),
+        nodes => conversation.show(format!("connecting to {} nodes", nodes.len())),
+    }
     let request = Request::Nodes {
         nodes,
         environment: own_environment(),
@@ -243,9 +250,15 @@ pub fn cache(
 pub fn volumes(
     runtime: &RuntimeDir,
     node: &NamedNode,
-    request: afield_link::resources::VolumeRequest,
+    request: VolumeRequest,
 ) -> Result<Vec<afield_link::resources::Volume>, ClientError> {
     let mut conversation = begin_walk(runtime)?;
+    let action = match request {
+        VolumeRequest::List => "measuring the volumes",
+        VolumeRequest::Remove(_) => "removing the volume",
+        VolumeRequest::Claim(_) | VolumeRequest::Adopt { .. } => "adopting the volume",
+    };
+    conversation.show(format!("node {}: {action}", node.name));
     match conversation.ask(&Request::Volumes(node.clone(), request))? {
         Answer::Volumes(volumes) => volumes.map_err(ClientError::Refused),
         _ => Err(conversation.invalid_reply()),
@@ -256,9 +269,14 @@ pub fn volumes(
 pub fn storage(
     runtime: &RuntimeDir,
     node: &NamedNode,
-    request: afield_link::resources::StorageRequest,
+    request: StorageRequest,
 ) -> Result<afield_link::resources::Stored, ClientError> {
     let mut conversation = begin_walk(runtime)?;
+    let action = match request {
+        StorageRequest::Measure => "measuring the storage",
+        StorageRequest::Clear => "clearing the cache",
+    };
+    conversation.show(format!("node {}: {action}", node.name));
     match conversation.ask(&Request::Storage(node.clone(), request))? {
         Answer::Stored(stored) => stored.map_err(ClientError::Refused),
         _ => Err(conversation.invalid_reply()),
@@ -292,6 +310,7 @@ pub fn recover(
     let unlimited = conversation.socket.set_read_timeout(None);
     unlimited.map_err(|source| conversation.io(source))?;
 
+    conversation.show(format!("node {}: fetching undelivered writes", node.name));
     match conversation.ask(&Request::Recover(node.clone(), request))? {
         Answer::Leftovers(left) => left.map_err(ClientError::Refused),
         _ => Err(conversation.invalid_reply()),
@@ -338,6 +357,12 @@ pub fn freeze(runtime: &RuntimeDir, pid: Pid, how: Freeze) -> Result<Frozen, Cli
     // Copying the memory can take arbitrarily long.
     let unlimited = conversation.socket.set_read_timeout(None);
     unlimited.map_err(|source| conversation.io(source))?;
+    let action = if how == Freeze::Thaw {
+        "thawing"
+    } else {
+        "freezing"
+    };
+    conversation.show(format!("{action} {pid}"));
     match conversation.ask(&Request::Freeze(pid, how))? {
         Answer::Frozen(frozen) => frozen.map_err(ClientError::Refused),
         _ => Err(conversation.invalid_reply()),
@@ -513,6 +538,8 @@ pub(crate) struct AgentConnection {
     incoming: Incoming,
     /// The afield version of the agent if it is incompatible with this client's version, otherwise `None`.
     version: Option<String>,
+    /// What the terminal shows while an answer is awaited.
+    step: Option<Step>,
 }
 
 impl AgentConnection {
@@ -542,6 +569,7 @@ impl AgentConnection {
             socket,
             incoming: Incoming::default(),
             version: None,
+            step: None,
         };
         conversation
             .socket
@@ -553,6 +581,10 @@ impl AgentConnection {
             conversation.version = Some(greeting.version);
         }
         Ok(conversation)
+    }
+
+    fn show(&mut self, text: String) {
+        self.step = Some(Step::begin(Some(text)));
     }
 
     fn ask(&mut self, request: &Request) -> Result<Answer, ClientError> {
@@ -575,10 +607,14 @@ impl AgentConnection {
     }
 
     pub(crate) fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ClientError> {
-        let frame = self
-            .incoming
-            .wait_frame(self.socket.as_fd())
-            .map_err(|error| self.failed(error))?;
+        let frame = match &self.step {
+            Some(step) => {
+                let time_max = self.socket.read_timeout().map_err(|source| self.io(source))?;
+                step.wait_frame(&mut self.incoming, self.socket.as_fd(), time_max)
+            }
+            None => self.incoming.wait_frame(self.socket.as_fd()),
+        };
+        let frame = frame.map_err(|error| self.failed(error))?;
         wire::decode(&frame.payload).map_err(|_| self.invalid_reply())
     }
 

@@ -16,6 +16,7 @@ pub mod freeze;
 pub mod messages;
 pub mod panic;
 pub mod place;
+pub mod progress;
 pub mod queue;
 pub mod reports;
 pub mod runtime;
@@ -27,6 +28,5 @@ pub mod trips;
 
 /// Prints `afield: TEXT` to standard error. Uses a single write, so that the lines of parallel jobs do not mix.
 pub fn print_notice(text: impl std::fmt::Display) {
-    // Standard error may be closed.
-    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("afield: {text}\n").as_bytes());
+    progress::replace_line(&format!("afield: {text}\n"), false);
 }

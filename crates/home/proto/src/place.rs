@@ -194,6 +194,11 @@ pub fn is_ssh(text: &str) -> bool {
     is_plain(user) && is_plain(host)
 }
 
+/// Returns the ssh URL that `text` abbreviates, if it has the form `USER@HOST[:PORT]`.
+pub fn login_url(text: &str) -> Option<String> {
+    Some(format!("ssh://{text}")).filter(|url| text.contains('@') && is_ssh(url))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,6 +57,7 @@ pub(crate) fn started(
         }
     }
 
+    session.reports.transfers().end_start(pid);
     let has_started = result.is_ok();
     if has_started {
         event_log::notify(deputy, GuestEvent::Started);

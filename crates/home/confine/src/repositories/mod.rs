@@ -93,7 +93,7 @@ pub(crate) fn survey(origin: &Origin, trees: &[PathBuf], allowed: &[PathBuf]) ->
 
 /// Returns the Git directory of a linked worktree or a submodule, and the directory with its objects. A node
 /// may have written the `.git` file, so the directory must name `tree` in return.
-pub(crate) fn outer_git_directories(tree: &Path) -> Option<(PathBuf, PathBuf)> {
+pub fn outer_git_directories(tree: &Path) -> Option<(PathBuf, PathBuf)> {
     let marker = tree.join(".git");
     let own = resolve(&pointer(&marker, "gitdir: ")?).path;
     if own.starts_with(tree) {
@@ -352,7 +352,7 @@ pub(crate) fn read(file: &Path) -> Vec<u8> {
 }
 
 /// Reads a file that holds `prefix` and a path relative to the file's directory.
-fn pointer(file: &Path, prefix: &str) -> Option<PathBuf> {
+pub fn pointer(file: &Path, prefix: &str) -> Option<PathBuf> {
     let target = read(file)
         .strip_prefix(prefix.as_bytes())?
         .trim_ascii_end()

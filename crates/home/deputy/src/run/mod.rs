@@ -1,6 +1,5 @@
 //! `afield run`: starts a job on a node and becomes the deputy of the job's first process.
 
-mod copying;
 pub mod descriptors;
 pub mod program;
 pub mod stand_in;
@@ -21,6 +20,7 @@ use afield_linux::{Errno, Pid};
 use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::messages::{Greeting, LossCause, Lost, Request, RunRequest, SANDBOXES_MAX, ToDeputy};
 use afield_proto::place::Place;
+use afield_proto::progress::Step;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::ssh::connect_on_terminal;
 use afield_proto::start::{self, StartError};
@@ -32,7 +32,6 @@ use thiserror::Error;
 use crate::rerun::initial::InitialState;
 use crate::rerun::{self, Policy};
 use crate::{Deputy, DeputyConfig, Loss, MainLoop, RootJob, Terminal, move_to_high_fd};
-use copying::CopyProgress;
 use descriptors::Inventory;
 pub(crate) use descriptors::describe_handle;
 use program::ProgramError;
@@ -469,10 +468,13 @@ impl Attempt<'_> {
         channel::send_control(channel.as_fd(), 0, &request, way)
             .map_err(|error| before_acceptance(error.into()))?;
 
-        let mut copying = CopyProgress::default();
+        // The programs of a spread job share a terminal, on which their supervisor reports.
+        let node = &self.job.place_name;
+        let connecting = || format!("node {node}: connecting");
+        let mut step = Step::begin(self.job.supervisor.is_none().then(connecting));
         let mut is_queued = false;
         let answer = loop {
-            let message = next(&channel, &mut incoming).map_err(|error| match is_queued {
+            let message = next(&channel, &mut incoming, &step).map_err(|error| match is_queued {
                 // Another agent would put the job back into the batch queue that this one has just left.
                 true => RunError::Refused(format!(
                     "node {}: the agent ended while the job was waiting",
@@ -482,7 +484,15 @@ impl Attempt<'_> {
             });
             match message? {
                 ToDeputy::Confine(view) => crate::confinement::remember(*view),
-                ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
+                ToDeputy::Copying { sent, total } => {
+                    step.text = Some(match (sent * 100).checked_div(total) {
+                        Some(percent @ ..100) => {
+                            let megabytes = total as f64 / 1e6;
+                            format!("copying itself to {node}: {percent} % of {megabytes:.1} MB")
+                        }
+                        _ => connecting(),
+                    });
+                }
                 ToDeputy::Notice(text) => {
                     is_queued = true;
                     afield_proto::print_notice(text);
@@ -491,7 +501,7 @@ impl Attempt<'_> {
             }
         };
 
-        drop(copying);
+        drop(step);
         let handle_first = match answer {
             ToDeputy::Accepted { handle_first } => handle_first,
             ToDeputy::ExecDirectly => return Err(self.execute_here(snapshot, request)),
@@ -697,8 +707,8 @@ fn before_acceptance(error: RunError) -> RunError {
 }
 
 /// Waits for the next control message from the agent.
-fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError> {
-    let frame = incoming.wait_frame(channel.as_fd())?;
+fn next(channel: &OwnedFd, incoming: &mut Incoming, step: &Step) -> Result<ToDeputy, RunError> {
+    let frame = step.wait_frame(incoming, channel.as_fd(), None)?;
     if frame.kind != Kind::Control {
         return Err(RunError::Answer);
     }

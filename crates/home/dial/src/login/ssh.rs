@@ -103,7 +103,7 @@ fn ssh_failed(destination: &str, words: &str) -> Refusal {
     } else if shown.is_empty() {
         "ssh exited without a message".to_owned()
     } else {
-        format!("ssh: {shown}")
+        format!("ssh: {}", shown.strip_prefix("ssh: ").unwrap_or(&shown))
     };
     Refusal {
         why,
@@ -168,5 +168,6 @@ mod tests {
         );
         assert!(failure("Host key verification failed.\n").needs_prompt && !failure("lost").needs_prompt);
         assert_eq!(failure("a\n\nb\nc\n").why, "ssh: b; c");
+        assert_eq!(failure("ssh: connect to host h\n").why, "ssh: connect to host h");
     }
 }

@@ -2,7 +2,7 @@
 
 use afield_linux::Pid;
 use afield_proto::messages::ToSupervisor;
-use afield_proto::place::{Place, is_ssh};
+use afield_proto::place::{Place, is_ssh, login_url};
 
 use super::Reports;
 use crate::session::error::SessionError;
@@ -45,7 +45,9 @@ fn remedy(name: &str, place: Option<&Place>) -> String {
         Some(Place::Tcp { .. }) => {
             "ask its owner to run `afield trust limit HOME priority=normal`".to_owned()
         }
-        _ if is_ssh(name) => format!("save it with `afield node add NAME {name} --options priority=normal`"),
+        _ if is_ssh(name) || login_url(name).is_some() => {
+            format!("save it with `afield node add NAME {name} --options priority=normal`")
+        }
         _ => format!("run `afield node set {saved} priority=normal`"),
     }
 }
@@ -74,6 +76,7 @@ mod tests {
         for (name, place, expected) in [
             ("box", &ssh, "node set box priority"),
             ("ssh://box", &ssh, "node add NAME ssh://box --options"),
+            ("me@box", &ssh, "node add NAME me@box --options"),
             ("box", &tcp, "its owner"),
             ("pods.2", &launched, "node set pods priority"),
         ] {

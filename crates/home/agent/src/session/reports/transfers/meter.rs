@@ -14,7 +14,7 @@ const PERIODS: usize = 4;
 /// A transfer ends if two periods together have less than this.
 const BYTES_MIN: u64 = 32 << 10;
 
-/// Less than this is no transfer, but a program that opens small files on a distant node.
+/// Reading less than this from several files is no transfer, but a program that opens small files on a distant node.
 const TOTAL_BYTES_MIN: u64 = 512 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub(super) struct Meter {
     samples: VecDeque<(Instant, [u64; 2])>,
     /// The latest files, with the number of periods since they were named.
     paths: [Option<(String, usize)>; 2],
+    /// In how many further periods the same file has been named.
+    repeats: [usize; 2],
 }
 
 impl Meter {
@@ -43,7 +45,10 @@ impl Meter {
     }
 
     pub fn set_path(&mut self, direction: Direction, path: String) {
-        self.paths[direction as usize] = Some((path, 0));
+        let index = direction as usize;
+        let is_same = self.paths[index].as_ref().is_some_and(|(last, _)| *last == path);
+        self.repeats[index] = if is_same { self.repeats[index] + 1 } else { 0 };
+        self.paths[index] = Some((path, 0));
     }
 
     pub fn tick(&mut self, now: Instant) {
@@ -72,14 +77,17 @@ impl Meter {
             Direction::Down
         };
 
-        (after[direction as usize] >= TOTAL_BYTES_MIN).then(|| Transfer {
-            is_upload: direction == Direction::Up,
-            path: self.paths[direction as usize]
-                .as_ref()
-                .map(|(path, _)| path.clone()),
-            bytes: after[direction as usize],
-            bytes_per_second: (up.max(down) as f64 / (*end - *start).as_secs_f64()) as u64,
-        })
+        let is_one_file = self.repeats[direction as usize] >= PERIODS / 2;
+        (direction == Direction::Down || is_one_file || after[direction as usize] >= TOTAL_BYTES_MIN).then(
+            || Transfer {
+                is_upload: direction == Direction::Up,
+                path: self.paths[direction as usize]
+                    .as_ref()
+                    .map(|(path, _)| path.clone()),
+                bytes: after[direction as usize],
+                bytes_per_second: (up.max(down) as f64 / (*end - *start).as_secs_f64()) as u64,
+            },
+        )
     }
 }
 
@@ -89,10 +97,14 @@ mod tests {
 
     /// Returns the report after periods in which so many KiB were read from a file.
     fn after(periods: &[usize]) -> Option<String> {
+        after_files(periods, |_| "/data/model".to_owned())
+    }
+
+    fn after_files(periods: &[usize], path: fn(usize) -> String) -> Option<String> {
         let (mut meter, mut now) = (Meter::default(), Instant::now());
-        for kibibytes in periods {
+        for (period, kibibytes) in periods.iter().enumerate() {
             if meter.add(Direction::Up, kibibytes << 10) {
-                meter.set_path(Direction::Up, "/data/model".to_owned());
+                meter.set_path(Direction::Up, path(period));
             }
             meter.add(Direction::Down, 100);
             now += PERIOD;
@@ -105,7 +117,8 @@ mod tests {
     fn only_a_lasting_transfer_is_reported() {
         assert_eq!(after(&[1024; 4]), None);
         assert_eq!(after(&[1; 100]), None);
-        assert_eq!(after(&[40; 8]), None);
+        assert_eq!(after_files(&[40; 8], |period| format!("/data/{period}")), None);
+        assert_eq!(after(&[40; 5]).unwrap(), "sending model: 200.0 KiB, 80.0 KiB/s");
         assert_eq!(after(&[1024, 1024, 0, 0, 1024, 1024]), None);
         assert_eq!(
             after(&[1024, 1024, 1024, 0, 1024]).unwrap(),

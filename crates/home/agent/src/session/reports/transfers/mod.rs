@@ -13,6 +13,7 @@ use afield_file_service::files::FileService;
 use afield_link::wire::{HandleHeader, HandleOp, presentable};
 use afield_linux::Pid;
 use afield_proto::messages::RunRequest;
+use afield_proto::progress::QUIET_TIME;
 use afield_proto::reports::Transfer;
 use afield_streams::table::{OutputKind, Streams};
 use afield_sync::Mutex;
@@ -43,6 +44,8 @@ struct Entry {
     pid: Pid,
     meter: Meter,
     screen: Option<Screen>,
+    /// When the job was sent to the node, until that has executed its program.
+    starting_since: Option<Instant>,
 }
 
 impl Entry {
@@ -51,8 +54,20 @@ impl Entry {
             job: Arc::downgrade(&deputy.job_record),
             pid: deputy.pid,
             meter: Meter::default(),
+            starting_since: screen.is_some().then(Instant::now),
             screen,
         }
+    }
+
+    /// Returns what the job is waiting for, if that is worth showing.
+    fn describe(&self, spooled: Option<&Transfer>, now: Instant) -> Option<String> {
+        if let Some(transfer) = self.meter.transfer().or_else(|| spooled.cloned()) {
+            let prefix = if spooled.is_some() { "catching up, " } else { "" };
+            return Some(format!("{prefix}{transfer}"));
+        }
+
+        let elapsed = now.saturating_duration_since(self.starting_since?);
+        (elapsed >= QUIET_TIME).then(|| format!("starting the job ({} s)", elapsed.as_secs()))
     }
 }
 
@@ -71,6 +86,14 @@ impl Transfers {
         let is_relayed = containment.is_some_and(|it| it.relayed_terminal.is_some());
         let screen = request.wants_advice.then(|| Screen::new(is_relayed));
         self.jobs.lock().insert(root.job, Entry::new(root, screen));
+    }
+
+    /// Notes that the node has executed the program of `job`, or has failed to.
+    pub(crate) fn end_start(&self, job: Pid) {
+        if let Some(entry) = self.jobs.lock().get_mut(&job) {
+            entry.starting_since = None;
+            entry.screen.iter_mut().for_each(Screen::hide);
+        }
     }
 
     pub(crate) fn set_starter(&self, pid: Pid) {
@@ -193,20 +216,16 @@ impl Reports {
             .filter(|_| is_catching_up)
             .filter_map(|entry| entry.meter.transfer());
         let spooled = spooled.max_by_key(|transfer| transfer.bytes_per_second);
-        let prefix = if spooled.is_some() { "catching up, " } else { "" };
         for (job, entry) in jobs.iter_mut() {
-            match (
-                &mut entry.screen,
-                entry.meter.transfer().or_else(|| spooled.clone()),
-            ) {
-                (Some(_), Some(transfer)) => shown.push((*job, transfer)),
-                (Some(screen), None) => screen.hide(),
-                (None, _) => {}
+            match (entry.describe(spooled.as_ref(), now), &mut entry.screen) {
+                (Some(text), Some(_)) => shown.push((*job, text)),
+                (None, Some(screen)) => screen.hide(),
+                (_, None) => {}
             }
         }
         drop(jobs);
 
-        for (job, transfer) in shown {
+        for (job, text) in shown {
             let is_member = |pid| self.guests.deputy(pid).is_some_and(|deputy| deputy.job == job);
             let terminal = is_member(job)
                 .then(|| screen::foreground_terminal(job, is_member))
@@ -214,7 +233,7 @@ impl Reports {
             self.transfers.with_screen(job, |screen| match terminal {
                 Some(terminal) => screen.show(
                     terminal,
-                    &format!("afield: node {}: {prefix}{transfer}", self.link.name()),
+                    &format!("afield: node {}: {text}", self.link.name()),
                     now,
                 ),
                 None => screen.hide(),
