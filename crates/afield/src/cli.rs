@@ -62,6 +62,8 @@ pub struct Common {
 pub enum Command {
     /// Run a command with its computing on a node
     Run(Run),
+    /// Open your shell on a node, with your files
+    Shell(Shell),
     /// Propose, show or approve a project's afield.toml
     Init(Init),
     /// List processes on nodes
@@ -193,7 +195,7 @@ pub enum Command {
     Version,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(
     override_usage = "afield run [OPTIONS] [--] COMMAND [ARGUMENT]...",
     after_help = "Files, descriptors, identity and (without --contain) pid and terminal stay on this machine.\n\
@@ -201,7 +203,7 @@ pub enum Command {
                   executed, 127 if it is not found. `man afield-run` explains the ways to run."
 )]
 pub struct Run {
-    /// A saved node, `any`, `embedded`, `home`, ssh://HOST; A,B with --spread
+    /// A saved node, `any`, `embedded`, `home`, USER@HOST; A,B with --spread
     #[arg(long, value_name = "NODE")]
     pub on: Option<String>,
     /// Run the command here and its subprocesses on nodes with free CPUs
@@ -255,6 +257,23 @@ pub struct Run {
 
 #[derive(Debug, Args)]
 #[command(
+    after_help = "Runs $SHELL as `afield run --contain` would, with the options of the project's afield.toml.\n\
+                  AFIELD_NODE has the node's name, and bash, zsh and fish show it before the prompt."
+)]
+pub struct Shell {
+    /// A saved node, `any`, `embedded` or USER@HOST [default: the default node]
+    #[arg(value_name = "NODE")]
+    pub node: Option<String>,
+    /// The same as NODE
+    #[arg(long, value_name = "NODE", conflicts_with = "node", hide_short_help = true)]
+    pub on: Option<String>,
+    /// Ignore the project's afield.toml
+    #[arg(long)]
+    pub no_project: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(
     after_help = "The process pauses briefly and resumes on the target; its files, terminal, connections and\n\
                   children are unaffected. If the move fails before then, or on Ctrl-C, it continues where it\n\
                   was, and the message says why."
@@ -285,7 +304,7 @@ pub struct Init {
     /// Approve the file without asking
     #[arg(long)]
     pub approve: bool,
-    /// Withdraw the approval
+    /// Withdraw the approval, in all worktrees of the repository
     #[arg(long, conflicts_with = "approve")]
     pub revoke: bool,
 }
@@ -688,7 +707,7 @@ mod tests {
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
             // The top-level help needs a line for each command.
-            let most = if page.is_empty() { 56 } else { 24 };
+            let most = if page.is_empty() { 57 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
             assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         }

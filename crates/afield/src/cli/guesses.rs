@@ -113,8 +113,8 @@ pub fn node_as_program(command: &[OsString], is_node: impl FnOnce(&str) -> bool)
 }
 
 /// Returns a note if `command` has an operand that was probably meant as a subcommand. The command still
-/// runs, because a node or a file may have that name.
-pub fn note(command: &Command) -> Option<String> {
+/// runs, because a node or a file may have that name. `arguments` are all words after `afield`.
+pub fn note(command: &Command, arguments: &[OsString]) -> Option<String> {
     match command {
         Command::Nodes(choice) => {
             let word = choice.nodes.first()?;
@@ -126,7 +126,9 @@ pub fn note(command: &Command) -> Option<String> {
         Command::Run(run) => {
             let word = run.command.first()?.to_str()?;
             let is_option = ["on", "spread", "queue"].contains(&word) && !is_program(word);
-            is_option.then(|| format!("`{word}` is taken as a program; did you mean `--{word}`?"))
+            is_option
+                .then(|| format!("`{word}` is taken as a program; did you mean `--{word}`?"))
+                .or_else(|| shell_syntax(&run.command, arguments))
         }
         Command::Changes(choice) => {
             let word = choice.paths.first().filter(|path| !path.exists())?.to_str()?;
@@ -143,6 +145,32 @@ pub fn note(command: &Command) -> Option<String> {
     }
 }
 
+/// Returns a note if `command`, with which `arguments` end, begins with an assignment or a quoted line of shell code.
+fn shell_syntax(command: &[OsString], arguments: &[OsString]) -> Option<String> {
+    let (first, rest) = command.split_first()?;
+    let first = first.to_str()?;
+    let is_code = first.contains(|letter: char| letter.is_whitespace() || "|&;<>".contains(letter));
+    let is_assignment = first.split_once('=').is_some_and(|(name, _)| {
+        name.starts_with(|letter: char| !letter.is_ascii_digit())
+            && name
+                .chars()
+                .all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+    });
+
+    let meant = match (is_assignment, is_code) {
+        (false, false) => return None,
+        _ if is_program(first) => return None,
+        (true, _) if !is_code || !rest.is_empty() => [&["env".into()], command].concat(),
+        _ => vec!["sh".into(), "-c".into(), command.join(OsStr::new(" "))],
+    };
+    let options = &arguments[..arguments.len().checked_sub(command.len())?];
+    Some(format!(
+        "`{}` is taken as a program, since afield starts no shell; did you mean `{}`?",
+        printable(first),
+        command_line(options.iter().chain(&meant).map(AsRef::as_ref))
+    ))
+}
+
 /// Returns true if a shell would find a file for the command `name`.
 fn is_program(name: &str) -> bool {
     if name.contains('/') {
@@ -155,6 +183,35 @@ fn is_program(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shell_syntax_gets_a_hint() {
+        for (typed, meant) in [
+            ("ls | wc", Some("sh -c 'ls | wc'")),
+            ("make&&make,check", Some("sh -c 'make&&make check'")),
+            ("A=1 make", Some("sh -c 'A=1 make'")),
+            ("A=1,make", Some("env 'A=1' make")),
+            ("CFLAGS=-O2 -g,make", Some("env 'CFLAGS=-O2 -g' make")),
+            ("make,A=1,a | b", None),
+            ("./a=b", None),
+            ("=", None),
+        ] {
+            let arguments: Vec<_> = ["run", "-q"]
+                .into_iter()
+                .chain(typed.split(','))
+                .map(Into::into)
+                .collect();
+            let note = shell_syntax(&arguments[2..], &arguments);
+            let suggested = note
+                .as_deref()
+                .map(|note| note.split_once("`afield run -q ").unwrap().1);
+            assert_eq!(
+                suggested.map(|line| line.trim_end_matches("`?")),
+                meant,
+                "{typed}"
+            );
+        }
+    }
 
     #[test]
     fn no_guess_is_a_valid_command() {

@@ -57,14 +57,14 @@ pub enum NodeListCommand {
 
 #[derive(Debug, Clone, Args)]
 pub struct NodeAdd {
-    /// Name for `run --on NAME`, or `'lab[01-20]'`; alone, also the host to log in to
+    /// Name for `run --on NAME`, or `'lab[01-20]'`; alone, `[USER@]HOST` to log in to
     #[arg(
         required_unless_present = "from",
         default_value = "",
         hide_default_value = true
     )]
     pub name: String,
-    /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
+    /// `USER@HOST`, `ssh://HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
     #[arg(conflicts_with = "command")]
     pub address: Option<String>,
     /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` per line
@@ -141,7 +141,7 @@ pub struct NodeSet {
     /// The same as LIMIT
     #[arg(long, value_name = "OPTIONS", group = "changes", hide_short_help = true)]
     pub options: Option<String>,
-    /// `ssh://[USER@]HOST[:PORT]`, or HOST:PORT for a trusted node
+    /// `USER@HOST`, `ssh://HOST[:PORT]`, or HOST:PORT for a trusted node
     #[arg(long, group = "changes", conflicts_with = "command")]
     pub address: Option<String>,
     /// Give the node only system files, the toolchain and the working tree

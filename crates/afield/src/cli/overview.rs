@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Run and watch programs",
         &[
-            "run", "ps", "top", "explain", "log", "queue", "changes", "recover",
+            "run", "shell", "ps", "top", "explain", "log", "queue", "changes", "recover",
         ],
     ),
     (
@@ -28,7 +28,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 const EXAMPLES: &str = "  \
-  afield node add big ssh://you@big     # any machine that you can log in to
+  afield node add you@big               # any machine that you can log in to
   afield run --on big xz -9 data.tar    # compute there; files stay here
   afield run --spread make -j16         # build with the CPUs of all machines";
 

@@ -19,11 +19,23 @@ use crate::failure::Failure;
 /// `VALUE<tab>DESCRIPTION` for each candidate, or fails if the last word is neither a node nor a job.
 pub const SUBCOMMAND: &str = "complete-word";
 
+/// The status with which the scripts are told to complete another program's command line. The output is then the number of words
+/// between `afield` and that program.
+const IN_COMMAND: u8 = 3;
+
 const BASH: &str = r#"    local values
     if values=$(afield complete-word "${COMP_WORDS[@]:1:COMP_CWORD}" 2> /dev/null); then
         COMPREPLY=()
         [[ -z $values ]] || mapfile -t COMPREPLY < <(cut -f 1 <<< "$values")
         compopt +o default +o bashdefault 2> /dev/null
+        return 0
+    elif (($? == 3)); then
+        COMPREPLY=()
+        if declare -F _command_offset > /dev/null; then
+            _command_offset $((values + 1))
+        elif ((COMP_CWORD == values + 1)) && [[ ${COMP_WORDS[COMP_CWORD]} != */* ]]; then
+            mapfile -t COMPREPLY < <(compgen -c -- "${COMP_WORDS[COMP_CWORD]}" | sort -u)
+        fi
         return 0
     fi
 "#;
@@ -34,6 +46,11 @@ const ZSH: &str = r#"    local lines
         compset -P '--*='
         _describe value values
         return
+    elif (( $? == 3 )); then
+        shift $(( lines + 1 )) words
+        (( CURRENT -= lines + 1 ))
+        _normal
+        return
     fi
 "#;
 
@@ -42,6 +59,17 @@ function __fish_afield_values
     set -l word (commandline -ct)
     afield complete-word (commandline -opc)[2..] "$word" 2> /dev/null
 end
+function __fish_afield_in_command
+    __fish_afield_values > /dev/null
+    test $status = 3
+end
+function __fish_afield_command
+    set -l words (commandline -opc)
+    set -e words[1..(math (__fish_afield_values) + 1)]
+    set -l word (commandline -ct)
+    complete -C (string join ' ' -- (string escape -- $words) "$word")
+end
+complete -c afield -n __fish_afield_in_command -f -a '(__fish_afield_command)'
 complete -c afield -n '__fish_afield_values > /dev/null' -f -a '(__fish_afield_values)'
 complete -c afield -n 'string match -q -- "--*=*" (commandline -ct); or __fish_afield_values > /dev/null' -l on -l at -x -a '(__fish_afield_values)'
 "#;
@@ -67,6 +95,8 @@ enum Kind {
     Node,
     SavedNode,
     Job,
+    /// A word of the command that begins at this index.
+    Command(usize),
 }
 
 /// The word at the cursor.
@@ -85,10 +115,10 @@ pub fn main(words: &[OsString]) -> Result<u8, Failure> {
         return Ok(1);
     };
 
-    let settings = Settings::load(&options)?;
     let candidates = match kind {
-        Kind::Job => jobs(&settings)?,
-        Kind::Node | Kind::SavedNode => nodes(&settings, kind == Kind::Node)?,
+        Kind::Command(start) => return output(&format!("{start}\n")).map(|()| IN_COMMAND),
+        Kind::Job => jobs(&Settings::load(&options)?)?,
+        Kind::Node | Kind::SavedNode => nodes(&Settings::load(&options)?, kind == Kind::Node)?,
     };
 
     // Only the last item of a list is completed.
@@ -108,12 +138,17 @@ fn word_at_end<'a>(words: &[&'a str], options: &mut Options) -> Option<Word<'a>>
 
     let (mut command, mut operands) = (&root, 0);
     let mut option: Option<&Arg> = None;
-    for &word in words {
+    let in_command = |start| Word {
+        kind: Kind::Command(start),
+        typed: last,
+    };
+    for (index, &word) in words.iter().enumerate() {
         let value = match (option, word) {
+            _ if continues(&words[..index], word) => continue,
             // bash splits `--on=box` into three words.
             (Some(_), "=") => continue,
             (Some(_), value) => value,
-            (None, "--") => return None,
+            (None, "--") => return is_command(operand(command, operands)?).then(|| in_command(index + 1)),
             (None, _) if word.starts_with('-') => {
                 let (name, value) = word
                     .split_once('=')
@@ -127,7 +162,7 @@ fn word_at_end<'a>(words: &[&'a str], options: &mut Options) -> Option<Word<'a>>
             (None, _) => {
                 match command.find_subcommand(word).filter(|_| operands == 0) {
                     Some(subcommand) => command = subcommand,
-                    None if operand(command, operands)?.is_trailing_var_arg_set() => return None,
+                    None if is_command(operand(command, operands)?) => return Some(in_command(index)),
                     None => operands += 1,
                 }
                 continue;
@@ -142,13 +177,24 @@ fn word_at_end<'a>(words: &[&'a str], options: &mut Options) -> Option<Word<'a>>
 
     let (argument, typed) = match option {
         Some(option) => (option, last.trim_start_matches('=')),
+        None if continues(words, last) => return None,
         None if last.starts_with('-') => {
             let (name, typed) = last.split_once('=')?;
             (option_with_value(command, name)?, typed)
         }
+        None if is_command(operand(command, operands)?) => return Some(in_command(words.len())),
         None => (operand(command, operands)?, last),
     };
     kind_of(command, argument).map(|kind| Word { kind, typed })
+}
+
+/// Returns whether `word` is a further piece of a word such as `you@box` or `ssh://box`, which bash splits.
+fn continues(before: &[&str], word: &str) -> bool {
+    word.starts_with('@') || word == ":" || matches!(before.last(), Some(&("@" | ":")))
+}
+
+fn is_command(operand: &Arg) -> bool {
+    operand.is_trailing_var_arg_set()
 }
 
 fn option_with_value<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
@@ -175,7 +221,7 @@ fn operand(command: &Command, index: usize) -> Option<&Arg> {
 fn kind_of(command: &Command, argument: &Arg) -> Option<Kind> {
     let edits_node = matches!(command.get_bin_name()?.split(' ').collect::<Vec<_>>()[1..], ["node" | "trust", verb] if verb != "add");
     match argument.get_value_names()?.first()?.as_str() {
-        "NODE" if matches!(command.get_name(), "run" | "move" | "restore") => Some(Kind::Node),
+        "NODE" if matches!(command.get_name(), "run" | "shell" | "move" | "restore") => Some(Kind::Node),
         "NODE" | "NODE,..." => Some(Kind::SavedNode),
         "NAME" if edits_node => Some(Kind::SavedNode),
         "PID" | "PID|PROGRAM" => Some(Kind::Job),
@@ -251,9 +297,13 @@ mod tests {
             ("lock --at ", Some((Kind::SavedNode, ""))),
             ("node add ", None),
             ("node set box ", None),
-            ("run --on box ", None),
-            ("run ls --on ", None),
-            ("run -- --on ", None),
+            ("shell b", Some((Kind::Node, "b"))),
+            ("run --on box ", Some((Kind::Command(3), ""))),
+            ("run --on you @ box : 22 ma", Some((Kind::Command(7), "ma"))),
+            ("run --on you @ bo", None),
+            ("run ls --on ", Some((Kind::Command(1), ""))),
+            ("run -- --on ", Some((Kind::Command(2), ""))),
+            ("node add box -- ", None),
             ("run --o", None),
             ("move 1 a ", None),
             ("", None),

@@ -8,7 +8,8 @@ use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::Connection;
 use afield_dial::login::{Login, Refusal, Task};
 use afield_proto::client::{self, Purpose};
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::{NamedNode, Place, login_url};
+use afield_proto::progress;
 use afield_proto::runtime::RuntimeDir;
 
 use super::{apparmor, nodes, output, preflight, test_job};
@@ -94,7 +95,10 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
 
     // Without an answer, a job would only repeat the failure.
     if report.kernel.is_some() {
-        let job = test_job::command(name, options).and_then(|mut job| job.stdout(Stdio::null()).output());
+        let job = progress::during(
+            || format!("node {name}: running a test job"),
+            || test_job::command(name, options).and_then(|mut job| job.stdout(Stdio::null()).output()),
+        );
         let job = job.map_err(|error| Failure::internal(format!("test job: {}", error_text(&error))))?;
         let why = test_job::reason(&job.stderr, job.status);
         let remedy =
@@ -114,7 +118,7 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
     }
 
     // Its session would be listed as a further node.
-    if matches!(place, Place::Ssh(url, _) if url == name) {
+    if matches!(place, Place::Ssh(url, _) if url == name || login_url(name).is_some()) {
         super::node_list::disconnect(&settings, &nodes)?;
     }
     Ok(report)
@@ -154,10 +158,11 @@ pub fn run_task(
 
     // The command ends with its input, or at the latest with this process.
     let (_command, mut shell) = login.and_then(Login::start).map_err(|error| error_text(&error))?;
-    match place {
+    let log_in = || match place {
         // A launcher may wait in a batch queue.
         Place::Shell(_) => shell.await_shell(None, &show),
         _ => shell.await_attended_shell(&show),
-    }?;
-    shell.report().map(Some)
+    };
+    progress::during(|| format!("node {name}: logging in"), log_in)?;
+    progress::during(|| format!("node {name}: running afield there"), || shell.report()).map(Some)
 }

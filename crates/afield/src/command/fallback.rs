@@ -17,16 +17,23 @@ use crate::failure::Failure;
 /// Replaces the job's node in `options` by `home` if the job may fall back, and no node that it stands for is up.
 pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
     let mut settings = Settings::load(options)?;
-    // A spread job does without absent nodes anyway, and home may lack a node's devices and directories.
+    // A spread job does without absent nodes anyway, and home may lack a node's directories.
     if !settings.fallback.value
+        || options.is_fallback_decided
         || settings.spread.value
-        || !options.view.devices.request().is_empty()
+        || options.fallback && options.contain.contain
         || !super::resources::requested(
             &options.view.resources,
             settings.saved_directories(&settings.on.value),
         )?
         .is_empty()
     {
+        return Ok(());
+    }
+
+    // Home may lack the devices too.
+    options.is_fallback_decided = true;
+    if !options.view.devices.request().is_empty() {
         return Ok(());
     }
 

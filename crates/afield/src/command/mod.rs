@@ -50,6 +50,7 @@ mod resources;
 mod retry;
 mod run;
 mod setup;
+mod shell;
 mod shortcuts;
 mod stale_reads;
 mod step;
@@ -112,7 +113,7 @@ pub fn main() -> u8 {
         Ok(cli) => cli,
         Err(message) => return reject(&message),
     };
-    if let Some(note) = guesses::note(&cli.command) {
+    if let Some(note) = guesses::note(&cli.command, &Vec::from_iter(std::env::args_os().skip(1))) {
         afield_proto::print_notice(note);
     }
     exit_code(execute(cli))
@@ -145,6 +146,10 @@ fn reject(message: &clap::Error) -> u8 {
 
 fn execute(cli: Cli) -> Result<u8, Failure> {
     let Cli { common, mut command } = cli;
+    let is_shell = matches!(command, Command::Shell(_));
+    if let Command::Shell(choice) = &command {
+        command = Command::Run(shell::job(choice)?);
+    }
     if matches!(command, Command::Run(_) | Command::Restore(_))
         && let Some(status) = init::interpose()?
     {
@@ -155,6 +160,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         // These paths are passed to the agent and the embedded node, which have other working directories.
         config: common.config.map(absolute),
         runtime_dir: common.runtime_dir.map(absolute),
+        is_shell,
         ..Options::default()
     };
     view::export_restrictions(&options);
@@ -163,7 +169,10 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         sys::process::open_standard_descriptors();
     }
     if let Command::Run(run) = &mut command {
-        project::apply(run, &options)?;
+        if run.reports.quiet {
+            afield_proto::progress::disable();
+        }
+        project::apply(run, &mut options)?;
     }
     if let Command::Move(cli::Move { pid, .. })
     | Command::Explain(cli::Explain {
@@ -206,6 +215,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             checkpoint::begin_periodic(&run.periodic, &run.command, &options)?;
             run::run(run.command, &run.reports, queue, run.stay, &options)
         }
+        Command::Shell(_) => unreachable!("the shell has become a job"),
         Command::Init(choice) => project::init(&choice, &Settings::load(&options)?).map(|()| 0),
         Command::Ps(ps) if ps.links => links::links(&Settings::load(&options)?, ps.json),
         Command::Ps(ps) => ps::ps(&Settings::load(&options)?, ps.json),

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use afield_dial::trust;
-use afield_proto::agents;
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::{NamedNode, Place, login_url};
+use afield_proto::{agents, progress};
 use afield_text::counted;
 
 use super::links::bytes;
@@ -23,7 +23,7 @@ use crate::failure::{Failure, error_text};
 pub fn expand(choice: &NodeAdd) -> Result<Vec<NodeAdd>, Failure> {
     let for_host = |Host { name, address }| NodeAdd {
         name,
-        address: Some(address),
+        address: Some(login_url(&address).unwrap_or(address)),
         ..choice.clone()
     };
     let for_command = |(name, command)| NodeAdd {
@@ -33,7 +33,10 @@ pub fn expand(choice: &NodeAdd) -> Result<Vec<NodeAdd>, Failure> {
     };
 
     let hosts = match (&choice.from, &choice.address) {
-        (None, Some(name)) if choice.name.contains("://") && trust::check_name(name).is_ok() => {
+        (None, Some(name))
+            if (choice.name.contains("://") || choice.name.contains('@'))
+                && trust::check_name(name).is_ok() =>
+        {
             return Err(Failure::internal(format!(
                 "the name comes before the address: use `afield node add {name} ADDRESS`"
             )));
@@ -107,7 +110,10 @@ pub fn add(choices: &[NodeAdd], options: &Options) -> Result<u8, Failure> {
         })
         .collect();
 
-    let mut results = test_job::run(&added(&outcomes), false, &interruptions, options).into_iter();
+    let names = added(&outcomes);
+    let describe = || format!("testing {}", counted(names.len(), "node", "nodes"));
+    let mut results =
+        progress::during(describe, || test_job::run(&names, false, &interruptions, options)).into_iter();
     for (choice, outcome) in choices.iter().zip(&mut outcomes) {
         if let Outcome::Added(entry) = outcome
             && let Some(Err(why)) = results.next()

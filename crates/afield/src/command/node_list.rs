@@ -61,28 +61,39 @@ fn ask_about_priority(choices: &mut [NodeAdd], settings: &Settings) -> Result<()
                 .is_none_or(|options| !options.to_lowercase().contains("priority"))
     };
     let open: Vec<_> = choices.iter_mut().filter(is_open).collect();
-    let is_foreground = rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
     let question = match &open[..] {
-        _ if !is_foreground || !io::stderr().is_terminal() => return Ok(()),
         [] => return Ok(()),
         [one] => format!("Is {} your own machine?", afield_text::printable(&one.name)),
         many => format!("Are these {} machines your own?", many.len()),
     };
 
-    let mut answer = String::new();
-    write!(
-        io::stderr(),
-        "{question} If not, jobs get only idle time there. [y/N] "
-    )
-    .and_then(|()| io::stdin().read_line(&mut answer))
-    .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
-    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+    if agrees(
+        &format!("{question} If not, jobs get only idle time there."),
+        false,
+    )? {
         for choice in open {
             let others = choice.options.as_deref().unwrap_or_default();
             choice.options = Some(changed_options(others, "priority=normal").join(","));
         }
     }
     Ok(())
+}
+
+/// Asks the user, for whom an empty line means `suggestion`. Returns false unless this is the foreground of a terminal.
+fn agrees(question: &str, suggestion: bool) -> Result<bool, Failure> {
+    let is_foreground = rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
+    if !is_foreground || !io::stderr().is_terminal() {
+        return Ok(false);
+    }
+
+    let (choices, mut answer) = (if suggestion { "Y/n" } else { "y/N" }, String::new());
+    write!(io::stderr(), "{question} [{choices}] ")
+        .and_then(|()| io::stdin().read_line(&mut answer))
+        .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
+    Ok(match answer.trim().to_lowercase().as_str() {
+        "" => suggestion && !answer.is_empty(),
+        word => matches!(word, "y" | "yes"),
+    })
 }
 
 /// A node that has just been saved.
@@ -128,6 +139,10 @@ pub fn save(choice: &NodeAdd, settings: &Settings) -> Result<Option<Entry>, Fail
 fn add_one(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
     let settings = Settings::load(options)?;
     let (name, file) = (&choice.name, &settings.file.0);
+    let is_first = settings.on.source == Source::Default
+        && settings.nodes.is_empty()
+        && TrustedNodes::load(&settings.trusted_nodes())?.all().is_empty();
+
     // The test job reads the configuration, so the node is saved first and removed again if it fails.
     let Entry { first, is_invited } = save(choice, &settings)?.ok_or_else(|| {
         Failure::internal(format!(
@@ -154,7 +169,9 @@ fn add_one(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
         file
     };
     output(&format!("added node {name} to {}\n\n", saved_in.display()))?;
-    if choice.default {
+    let question = format!("Make {name} the default node, for jobs without `--on`?");
+    let is_default = choice.default || is_first && agrees(&question, true)?;
+    if is_default {
         edit::set_default(file, name)?;
     }
 
@@ -167,7 +184,7 @@ fn add_one(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
         timeout: Some(REPORT_SECONDS_MAX),
     };
     nodes::nodes(&query, options)?;
-    let on = if choice.default {
+    let on = if is_default {
         String::new()
     } else {
         format!(" --on {name}")

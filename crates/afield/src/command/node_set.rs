@@ -2,7 +2,7 @@
 
 use afield_daemon::admission::changed_options;
 use afield_dial::trust::TrustedNodes;
-use afield_proto::place::is_ssh;
+use afield_proto::place::{is_ssh, login_url};
 
 use super::{node_list, nodes, output};
 use crate::cli::nodes::NodeSet;
@@ -74,6 +74,7 @@ fn keys(
 ) -> Result<Vec<(&'static str, String)>, Failure> {
     let mut keys = Vec::new();
     if let Some(address) = &choice.address {
+        let address = &login_url(address).unwrap_or_else(|| address.clone());
         if !is_ssh(address) && !is_trusted {
             return Err(Failure::internal(format!(
                 "node `{name}` has no trusted key, so its address must be ssh://[USER@]HOST[:PORT]"

@@ -76,6 +76,7 @@ pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
                 .collect::<serde_json::Value>()
         ))?,
         _ if choice.discard => discard(&contents.files, &chosen, &others)?,
+        _ if chosen.is_empty() && choice.on.is_some() => output("no undelivered writes are saved\n")?,
         _ if chosen.is_empty() => {
             output("no undelivered writes are saved; `afield recover --on NODE` asks a node\n")?
         }

@@ -120,7 +120,7 @@ fn check_options(resources: &NodeResources, settings: &Settings, options: &Optio
         (settings.spread.value, "--spread"),
         (options.has_checkpoints, "--checkpoint-every"),
         (options.retry > 0, "--retry"),
-        (options.fallback, "--fallback"),
+        (options.fallback && !options.is_fallback_decided, "--fallback"),
     ];
     let Some((_, option)) = conflicts
         .iter()

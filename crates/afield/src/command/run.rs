@@ -18,6 +18,9 @@ use crate::config::{Options, Settings, Source, Target};
 use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 use crate::sys;
 
+/// Tells a contained job the name of its node.
+const NODE_VARIABLE: &str = "AFIELD_NODE";
+
 /// Checks combinations of options, and chooses the node for `--on any`.
 pub fn prepare(reports: &ReportOptions, is_queued: bool, options: &mut Options) -> Result<(), Failure> {
     let settings = Settings::load(options)?;
@@ -89,7 +92,7 @@ pub fn run(
     if settings.on.source == Source::Default && matches!(target, Target::Home | Target::Node(Place::Embedded))
     {
         refuse_home(&settings)?;
-        note_local(reports, &settings);
+        note_local(reports, &settings, options);
     }
     if matches!(target, Target::Home) {
         super::stale_reads::remind(&settings);
@@ -185,14 +188,15 @@ pub(super) fn refuse_home(settings: &Settings) -> Result<(), Failure> {
 }
 
 /// Tells a user who has saved nodes that the job uses none of them.
-fn note_local(reports: &ReportOptions, settings: &Settings) {
+fn note_local(reports: &ReportOptions, settings: &Settings, options: &Options) {
     if !reports.quiet
         && io::stderr().is_terminal()
         && settings.spread_nodes().is_ok_and(|nodes| !nodes.is_empty())
     {
-        afield_proto::print_notice(
-            "computing on this machine; use a saved node with `--on any`, `--on NAME` or `--spread`",
-        );
+        afield_proto::print_notice(match options.is_shell {
+            true => "computing on this machine; use a saved node with `afield shell NAME`",
+            false => "computing on this machine; use a saved node with `--on any`, `--on NAME` or `--spread`",
+        });
     }
 }
 
@@ -231,6 +235,9 @@ fn holdings(settings: &Settings) -> Result<Holdings, Failure> {
 fn start(mut job: Job, queue: Option<i32>, settings: &Settings, options: &Options) -> Result<u8, Failure> {
     let candidates = super::retry::prepare(&job, options)?;
     loop {
+        if job.containment.is_some() {
+            sys::process::set_variable(NODE_VARIABLE, &job.place_name);
+        }
         match afield_deputy::run::run(&job) {
             AlternativeStart::Again(lost) if !job.view.devices.is_empty() => {
                 let request = options.view.devices.request();

@@ -122,6 +122,13 @@ fn locate<'a>(path: &Path, volumes: &'a [Volume]) -> Option<(&'a Volume, PathBuf
     })
 }
 
+/// Returns how much a process has read, for the progress line.
+fn amount_read(pid: Pid) -> Option<String> {
+    let counters = String::from_utf8(afield_linux::proc::bytes(&format!("{pid}/io")).ok()?).ok()?;
+    let count = counters.lines().next()?.strip_prefix("rchar: ")?.parse().ok()?;
+    Some(format!(": {}", bytes(count)))
+}
+
 fn failure(path: &Path, why: &str) -> Failure {
     Failure::internal(printable(&format!("cannot copy {}: {why}", path.display())))
 }
@@ -194,7 +201,15 @@ impl<'a> Stage<'a> {
 
         // Ctrl-C ends both children, and this process only after it has removed their files.
         self.blocked = Some(signals::set_blocked(signals::only(libc::SIGINT)));
-        let packed = packer.and_then(|job| job.wait_with_output());
+        let tar = Pid::of(&unpacker);
+        let describe = || {
+            format!(
+                "node {node}: copying from the volume{}",
+                amount_read(tar).unwrap_or_default()
+            )
+        };
+        let packed =
+            afield_proto::progress::during(describe, || packer.and_then(|job| job.wait_with_output()));
         let (unpacked, packed) = (unpacker.wait().map_err(at(volume))?, packed.map_err(at(volume))?);
         if packed.status.success() && unpacked.success() {
             return Ok(());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use afield_proto::place::{is_address, is_ssh};
+use afield_proto::place::{is_address, is_ssh, login_url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
@@ -272,7 +272,7 @@ impl Node {
         Ok((self.restrict == Some(true)).then_some(rights))
     }
 
-    fn validate(self, name: &Spanned<String>, text: &str) -> Result<Setting<NodeAccess>, Invalid> {
+    fn validate(mut self, name: &Spanned<String>, text: &str) -> Result<Setting<NodeAccess>, Invalid> {
         let invalid = |message: &str| Err((name.span(), message.to_owned()));
         if RESERVED_NAMES.contains(&name.get_ref().as_str()) {
             return invalid("this name is reserved");
@@ -282,6 +282,11 @@ impl Node {
         }
         if name.get_ref().is_empty() || name.get_ref().contains(':') {
             return invalid("this name would be parsed as an address");
+        }
+        if let Some(address) = &mut self.address
+            && let Some(url) = login_url(address.get_ref())
+        {
+            *address.get_mut() = url;
         }
         check(&self.address, |address| {
             (!is_address(address) && !is_ssh(address))

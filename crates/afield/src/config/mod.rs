@@ -4,6 +4,7 @@
 //! Every value records its source, for `afield config show`.
 
 pub mod access;
+mod approvals;
 pub mod edit;
 mod environment;
 mod file;
@@ -15,6 +16,7 @@ mod scheduling;
 pub mod slurm;
 mod spelling;
 pub mod views;
+mod worktree;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,7 +27,7 @@ use afield_dial::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_proto::batch::BatchJob;
-use afield_proto::place::{NamedNode, Place, is_address, is_ssh};
+use afield_proto::place::{NamedNode, Place, is_address, is_ssh, login_url};
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::Pins;
 use thiserror::Error;
@@ -105,9 +107,6 @@ pub enum ConfigError {
         "`{0}` is not a node: write HOST:PORT, ssh://[USER@]HOST[:PORT], or a name (see `afield trust list`)"
     )]
     Address(String),
-    /// The node is written as `USER@HOST`, without the `ssh://` prefix.
-    #[error("`{0}` is not a node's name: for a login by ssh write ssh://{0}")]
-    Login(String),
     /// The name is a list, where one node is expected.
     #[error(
         "`{0}` names several nodes, but a process runs on one: name one or `any`, or use `afield run --spread`"
@@ -164,6 +163,10 @@ pub struct Options {
     pub jobs: Option<afield_supervisor::Jobs>,
     pub portable: bool,
     pub fallback: bool,
+    /// Whether it has been decided if the job falls back. `on` then says where it runs.
+    pub is_fallback_decided: bool,
+    /// Whether the job is `afield shell`, to which the settings `spread` and `fallback` do not apply.
+    pub is_shell: bool,
     pub own: Vec<String>,
     pub retry: u32,
     pub allows_lost_workers: bool,
@@ -179,6 +182,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// Returns the value with which an option overrides a setting that a shell does without.
+    fn flag(&self, is_given: bool) -> Option<bool> {
+        (is_given || self.is_shell).then_some(is_given)
+    }
+
     /// Returns the options with which another afield command uses the same files.
     pub fn path_arguments(&self) -> Vec<OsString> {
         let paths = [("--config", &self.config), ("--runtime-dir", &self.runtime_dir)];
@@ -356,7 +364,7 @@ impl Settings {
                 "embedded".to_owned(),
             ),
             spread: choose(
-                ("--spread", options.spread.then_some(true)),
+                ("--spread", options.flag(options.spread)),
                 ("AFIELD_SPREAD", boolean(environment, "AFIELD_SPREAD")?),
                 with_line(&source, file.spread),
                 false,
@@ -368,7 +376,7 @@ impl Settings {
                 false,
             ),
             fallback: choose(
-                ("--fallback", options.fallback.then_some(true)),
+                ("--fallback", options.flag(options.fallback)),
                 ("AFIELD_FALLBACK", boolean(environment, "AFIELD_FALLBACK")?),
                 with_line(&source, file.fallback),
                 false,
@@ -665,6 +673,9 @@ impl Settings {
             _ => None,
         };
         let by_name = trusted.named(name);
+        if let (None, None, Some(url)) = (configured, by_name, login_url(name)) {
+            return Ok(Target::Node(Place::Ssh(url, String::new())));
+        }
         // Use the key trusted under this name, but prefer the address in the configuration.
         let address = match (configured, by_name) {
             (Some(address), _) => Some(address),
@@ -687,9 +698,6 @@ impl Settings {
         }
         if name.contains(',') {
             return Err(ConfigError::Several(afield_text::printable(name)));
-        }
-        if name.contains('@') && is_ssh(&format!("ssh://{name}")) {
-            return Err(ConfigError::Login(name.to_owned()));
         }
         let mut known: Vec<&str> = RESERVED_NAMES.into_iter().collect();
         known.extend(self.nodes.keys().map(String::as_str));

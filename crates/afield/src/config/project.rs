@@ -1,20 +1,18 @@
-//! A project's `afield.toml`, and the user's approvals of such files.
+//! A project's `afield.toml`.
 //!
-//! The file may come from anyone, so a job parses only the very bytes whose hash the user has approved for that path. The
-//! approvals are beside the configuration, where no confined job can write.
+//! The file may come from anyone, so a job parses only the very bytes whose hash the user has [approved](super::approvals).
 
 use std::fs::File;
 use std::num::NonZeroU16;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-use afield_link::secure::files::{self, FileError, OthersAccess};
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::file::{self, Invalid};
-use super::{ConfigError, Settings, environment};
+use super::worktree::Checkout;
+use super::{ConfigError, environment};
 
 pub const NAME: &str = "afield.toml";
 
@@ -23,8 +21,6 @@ pub const IGNORE_VARIABLE: &str = "AFIELD_NO_PROJECT";
 
 /// The only place outside the project where it can have volumes. Go keeps its outputs there.
 pub const CACHES: &str = "~/.cache";
-
-const APPROVALS: &str = "approved_projects";
 
 /// The keys of the file. Paths are relative to its directory.
 #[derive(Debug, Default, Deserialize)]
@@ -35,6 +31,7 @@ pub struct Project {
     pub own: Vec<Spanned<PathBuf>>,
     pub publish: Vec<Spanned<NonZeroU16>>,
     pub home_ports: Vec<Spanned<NonZeroU16>>,
+    pub private_tmp: bool,
 }
 
 impl Project {
@@ -92,6 +89,10 @@ fn descends(path: &Path) -> bool {
             .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
+fn has_file(directory: &Path) -> bool {
+    directory.join(NAME).is_file()
+}
+
 pub fn is_ignored() -> Result<bool, ConfigError> {
     Ok(environment::boolean(&|name| std::env::var_os(name), IGNORE_VARIABLE)? == Some(true))
 }
@@ -112,12 +113,47 @@ pub struct ProjectFile {
 }
 
 impl ProjectFile {
-    /// Reads the nearest file in or above `directory`.
+    /// Reads the nearest file in or above `directory`. The search ends at the top of a linked worktree, since the paths of a
+    /// file above that would not be the worktree's.
     pub fn find(directory: &Path) -> Result<Option<Self>, ConfigError> {
-        let Some(root) = directory.ancestors().find(|above| above.join(NAME).is_file()) else {
-            return Ok(None);
-        };
+        let is_worktree = |above: &Path| Checkout::at(above).is_some_and(|it| it.is_linked());
+        let last = directory
+            .ancestors()
+            .find(|above| has_file(above) || is_worktree(above));
+        last.filter(|root| has_file(root)).map(Self::read).transpose()
+    }
 
+    /// For a `directory` that has no file, reads the one that it would have in the main checkout. Also returns the directory in
+    /// which its linked worktree lacks that file.
+    pub fn of_main_checkout(directory: &Path) -> Result<Option<(Self, PathBuf)>, ConfigError> {
+        let roots = Checkout::containing(directory)
+            .filter(Checkout::is_linked)
+            .and_then(|own| {
+                let main = own.main()?;
+                let mut pairs = directory
+                    .ancestors()
+                    .map_while(|above| Some((own.translate(above, &main)?, above)));
+                pairs.find(|(there, _)| has_file(there))
+            });
+        roots
+            .map(|(there, here)| Ok((Self::read(&there)?, here.into())))
+            .transpose()
+    }
+
+    /// For a `directory` that has no file, returns one that the user may expect to apply: the main checkout's, or one above the
+    /// linked worktree.
+    pub fn outside_worktree(directory: &Path) -> Result<Option<Self>, ConfigError> {
+        match Self::of_main_checkout(directory)? {
+            Some((file, _)) => Ok(Some(file)),
+            None => directory
+                .ancestors()
+                .find(|above| has_file(above))
+                .map(Self::read)
+                .transpose(),
+        }
+    }
+
+    pub(super) fn read(root: &Path) -> Result<Self, ConfigError> {
         // It may have become a FIFO.
         let path = root.join(NAME);
         let file = File::options()
@@ -125,10 +161,10 @@ impl ProjectFile {
             .custom_flags(libc::O_NONBLOCK)
             .open(&path);
         match file.and_then(afield_text::file::read) {
-            Ok(bytes) => Ok(Some(Self {
+            Ok(bytes) => Ok(Self {
                 root: root.into(),
                 bytes,
-            })),
+            }),
             Err(source) => Err(ConfigError::Unreadable { path, source }),
         }
     }
@@ -148,42 +184,6 @@ impl ProjectFile {
 
     pub fn parse(&self) -> Result<Project, ConfigError> {
         file::parse_as(&self.path(), &self.text(), Project::validate)
-    }
-
-    pub fn approval(&self, settings: &Settings) -> Result<Approval, FileError> {
-        let text = match files::read(&settings.folder.join(APPROVALS), OthersAccess::Read) {
-            Err(error) if error.is_missing() => String::new(),
-            text => text?,
-        };
-        Ok(match text.lines().find(|line| self.is_subject_of(line)) {
-            Some(line) if line == self.line() => Approval::Valid,
-            Some(_) => Approval::Outdated,
-            None => Approval::Missing,
-        })
-    }
-
-    pub fn set_approved(&self, is_approved: bool, settings: &Settings) -> Result<(), FileError> {
-        files::change(&settings.folder.join(APPROVALS), |text| {
-            let others = text
-                .lines()
-                .filter(|line| !self.is_subject_of(line))
-                .map(str::to_owned);
-            let lines = others.chain(is_approved.then(|| self.line()));
-            Ok((lines.map(|line| line + "\n").collect(), ()))
-        })
-    }
-
-    fn escaped_path(&self) -> String {
-        self.path().as_os_str().as_bytes().escape_ascii().to_string()
-    }
-
-    fn line(&self) -> String {
-        format!("{} {}", blake3::hash(&self.bytes), self.escaped_path())
-    }
-
-    fn is_subject_of(&self, line: &str) -> bool {
-        line.split_once(' ')
-            .is_some_and(|(_, path)| path == self.escaped_path())
     }
 }
 

@@ -3,6 +3,7 @@
 mod bench;
 mod errors;
 mod explain;
+mod habits;
 mod launchers;
 mod nodes;
 mod reports;

@@ -78,6 +78,8 @@ fn three_commands_lead_to_a_spread_build_with_a_summary() {
     terminal.keys("$there afield node --invite --listen 127.0.0.1:0 --options priority=normal >line &\r");
     run(&arena, "await test -s line");
     terminal.keys("afield node add big $(<line) && afield run --spread make\r");
+    terminal.until("the default node");
+    terminal.keys("n\r");
     terminal.until("built");
     terminal.until(" at home, 0 on big | ");
     terminal.keys("\r");

@@ -456,6 +456,8 @@ fn gated(site: &Site) {
     site.write("visited", "");
     terminal.until("yes/no");
     terminal.keys("yes\r");
+    terminal.until("the default node");
+    terminal.keys("n\r");
 
     terminal.until("again\nafield: node box: https://sso.invalid/");
     site.write("visited", "");

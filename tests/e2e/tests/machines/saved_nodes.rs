@@ -12,7 +12,7 @@ printf '\357\273\277VERBOSE = false\r\n[Contents]\r\nbytes_max = 1.5GB\r\n# B\37
 install -m 664 original dotfile; ln -s $PWD/dotfile $config
 says 'bytes_max = 1610612736 +# line 3' afield config show
 refuses 'was not added' afield node add box -- false
-refuses 'write ssh://me@box' afield node add box me@box
+refuses 'write ssh://box' afield node add box box
 says '^box +(open|owner busy)' afield node add box ssh://me@box --options priority=normal
 refuses 'already exists' afield node add box ssh://other
 says '^pod.1 ' afield node add pod --count 2 --options priority=normal -- $there sh
@@ -166,6 +166,12 @@ test "$(offers node remove '')" = 'box big'
 test "$(offers move '')" = $job
 test "$(offers move $job h)" = home
 test "$(offers run --fall)" = --fallback
+test "$(offers shell b)" = 'box big'
+cp /bin/true bin/zebra-tool
+test "$(offers run --on me @ box zebr)" = zebra-tool
+test -z "$(offers run ls --fall)"
+_command_offset() { COMPREPLY=("${COMP_WORDS[$1]}"); }
+test "$(offers run --on = box -- git chec)" = git
 finish_job
 "#,
     );
@@ -177,7 +183,7 @@ fn completes_nodes_and_jobs(shell: &str, command: &str) {
 
     let script = r#"
 add; printf '[node.box]\naddress = "ssh://box"\n' >$config; start_job afield run --stay --on big
-afield setup --prefix usr; touch box.txt
+afield setup --prefix usr; touch box.txt; cp /bin/true bin/zebra-tool
 echo 'fpath=($PWD/usr/share/zsh/site-functions $fpath); autoload compinit; compinit -u; bindkey -e' >.zshrc
 export ZDOTDIR=$PWD XDG_DATA_HOME=$PWD/usr/share TERM=xterm
 mkdir -p usr/share/fish/generated_completions
@@ -191,6 +197,11 @@ lock --at bo|lock --at box
 move |move $job
 move $job h|move $job home
 run --fall|run --fallback
+run --on box zebr|run --on box zebra-tool
+run -- zebr|run -- zebra-tool
+run --on=box cat bo|run --on=box cat box.txt
+run afield freez|run afield freeze
+shell bo|shell box
 freez|freeze
 --config bo|--config box.txt
 END

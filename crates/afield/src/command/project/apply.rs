@@ -4,7 +4,8 @@
 //!
 //! | with | left out |
 //! |---|---|
-//! | `--spread`, `--fallback`, `--retry`, `--checkpoint-every`, `--encrypt`, `--scratch`, `--audit` | the whole file |
+//! | `--spread`, `--retry`, `--checkpoint-every`, `--encrypt`, `--scratch`, `--audit` | the whole file |
+//! | `--fallback`, if the node is down or home has a build behind a volume | the whole file |
 //! | a node that afield chooses, as for `--on any` | the volumes |
 //! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
 //! | a symbolic link or a file in a path | that path |
@@ -25,7 +26,7 @@ use afield_text::{printable, shell_word};
 
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
-use crate::command::{absolute, nested, view};
+use crate::command::{absolute, fallback, nested, view};
 use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
 use crate::config::{Options, Settings, Source};
 use crate::failure::Failure;
@@ -34,7 +35,7 @@ use crate::failure::Failure;
 const SANDBOX_MARK: &str = "/.afield/proc";
 
 /// `common` has the options of every command.
-pub fn apply(run: &mut Run, common: &Options) -> Result<(), Failure> {
+pub fn apply(run: &mut Run, common: &mut Options) -> Result<(), Failure> {
     // A directory that has been removed is in no project.
     let Ok(directory) = std::env::current_dir() else {
         return Ok(());
@@ -42,8 +43,12 @@ pub fn apply(run: &mut Run, common: &Options) -> Result<(), Failure> {
     if run.no_project || project::is_ignored()? || is_within_job() {
         return Ok(());
     }
-    let file = match ProjectFile::find(&directory) {
-        Ok(Some(file)) => file,
+    let found = ProjectFile::find(&directory).and_then(|own| match own {
+        Some(file) => Ok(Some((file, true))),
+        None => Ok(ProjectFile::outside_worktree(&directory)?.map(|file| (file, false))),
+    });
+    let (file, is_own) = match found {
+        Ok(Some(found)) => found,
         Ok(None) => return Ok(()),
         // Another user's file in `/tmp` must stop no job.
         Err(error) => {
@@ -57,16 +62,20 @@ pub fn apply(run: &mut Run, common: &Options) -> Result<(), Failure> {
         spread: run.spread,
         fallback: run.fallback,
         view: run.view.clone(),
+        contain: run.contain.clone(),
         ..common.clone()
     };
     let settings = Settings::load(&options)?;
-    Merger {
+    let mut merger = Merger {
         run,
         file,
+        is_own,
         settings,
         options,
-    }
-    .merge(&directory)
+    };
+    merger.merge(&directory)?;
+    common.is_fallback_decided = merger.options.is_fallback_decided;
+    Ok(())
 }
 
 /// Returns whether this command becomes part of a job that already has its options.
@@ -77,17 +86,24 @@ fn is_within_job() -> bool {
 struct Merger<'a> {
     run: &'a mut Run,
     file: ProjectFile,
+    /// False for a file that is outside the job's linked worktree.
+    is_own: bool,
     /// These two are without the file's additions.
     settings: Settings,
     options: Options,
 }
 
 impl Merger<'_> {
-    fn merge(mut self, directory: &Path) -> Result<(), Failure> {
+    fn merge(&mut self, directory: &Path) -> Result<(), Failure> {
         let on = &self.settings.on;
         let may_leave =
             self.is_queued() || self.settings.spread.value || !self.run.view.devices.request().is_empty();
         if on.value == "home" || on.source == Source::Default && !may_leave {
+            return Ok(());
+        }
+
+        if !self.is_own {
+            self.note("ignored, because this worktree needs its own: run `afield init` here");
             return Ok(());
         }
 
@@ -99,6 +115,10 @@ impl Merger<'_> {
             (Approval::Valid, Some(option)) => self.note(format!("ignored because of {option}")),
             (Approval::Valid, None) => {
                 let project = self.file.parse()?;
+                if self.yields_to_fallback(&project)? {
+                    return Ok(());
+                }
+                self.run.view.private_tmp |= project.private_tmp;
                 self.add_volumes(&project, directory)?;
                 self.add_own(&project, directory);
                 self.add_containment(&project)?;
@@ -128,7 +148,6 @@ impl Merger<'_> {
 
         let conflicts = [
             (settings.spread.value, "--spread"),
-            (settings.fallback.value, "--fallback"),
             (run.retry.is_some_and(|count| count > 0), "--retry"),
             (run.periodic.checkpoint_every.is_some(), "--checkpoint-every"),
             (
@@ -143,13 +162,37 @@ impl Merger<'_> {
             .find_map(|(is_set, option)| is_set.then_some(option))
     }
 
-    /// Returns the absolute path of an entry. The approval does not cover symbolic links, which a `git pull` can add.
-    fn locate(&self, entry: &Path) -> Option<PathBuf> {
-        let path = match entry.strip_prefix(CACHES) {
+    /// Returns whether a job with `--fallback` does without the file. Asks the node now, since the file would tie the job to it.
+    fn yields_to_fallback(&mut self, project: &Project) -> Result<bool, Failure> {
+        if !self.settings.fallback.value {
+            return Ok(false);
+        }
+
+        // cargo's runner is started for what home has built, which a volume would hide.
+        let mut volumes = project.volumes.iter().map(toml::Spanned::get_ref);
+        if let Some(entry) = volumes.find(|entry| has_build_at_home(&self.path_of(entry))) {
+            self.note(format!(
+                "ignored because of --fallback, since home has its own files in `{}`",
+                entry.display()
+            ));
+            return Ok(true);
+        }
+
+        fallback::apply(self.run.reports.quiet, &mut self.options)?;
+        self.run.on.clone_from(&self.options.on);
+        Ok(self.run.on.as_deref() == Some("home"))
+    }
+
+    fn path_of(&self, entry: &Path) -> PathBuf {
+        match entry.strip_prefix(CACHES) {
             Ok(inner) => target_of(CACHES.as_ref()).join(inner),
             Err(_) => self.file.root.join(entry),
-        };
+        }
+    }
 
+    /// Returns the absolute path of an entry. The approval does not cover symbolic links, which a `git pull` can add.
+    fn locate(&self, entry: &Path) -> Option<PathBuf> {
+        let path = self.path_of(entry);
         let target = target_of(&path);
         if target != path || !may_be_directory(&path) {
             self.note(format!(
@@ -286,6 +329,14 @@ impl Merger<'_> {
             .filter_map(|node| settings.grant(&node.place))
             .all(|grant| grant.network);
         Ok(is_granted && !self.run.view.no_network && !settings.layers.no_network)
+    }
+}
+
+/// Returns whether home may have files of its own at the path of a volume.
+fn has_build_at_home(volume: &Path) -> bool {
+    match volume.read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use afield_text::printable;
 
@@ -19,25 +19,30 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
         Some(file) => file,
         None if choice.revoke => {
             return Err(Failure::internal(format!(
-                "no {NAME} in or above this directory: run this in the project"
+                "this directory has no {NAME} that applies: run this in the project, or in its main checkout"
             )));
         }
-        None => create(directory)?,
+        None => match offer_copy(&directory, choice)? {
+            Some(copy) => write(copy)?,
+            None => create(directory)?,
+        },
     };
     let name = file.name();
     if choice.revoke {
         file.set_approved(false, settings)?;
-        return output(&format!("{name} no longer applies\n"));
+        let others = match file.roots().len() {
+            1 => "",
+            _ => ", nor does that of any other worktree of the repository",
+        };
+        return output(&format!("{name} no longer applies{others}\n"));
     }
 
     file.parse()?;
-    for line in file.text().lines() {
-        output(&format!("    {}\n", printable(&line.replace('\t', " "))))?;
-    }
+    show(&file)?;
 
     if file.approval(settings)? == Approval::Valid
         || choice.approve
-        || asks(&name).map_err(about("terminal"))?
+        || asks(&format!("Apply {name} to your jobs in this project?"))? == Some(true)
     {
         file.set_approved(true, settings)?;
         output(&format!(
@@ -50,11 +55,35 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     }
 }
 
+fn show(file: &ProjectFile) -> Result<(), Failure> {
+    for line in file.text().lines() {
+        output(&format!("    {}\n", printable(&line.replace('\t', " "))))?;
+    }
+    Ok(())
+}
+
+/// In a linked worktree, returns a copy of the main checkout's file, unless the user declines it.
+fn offer_copy(directory: &Path, choice: &Init) -> Result<Option<ProjectFile>, Failure> {
+    let Some((main, root)) = ProjectFile::of_main_checkout(directory)? else {
+        return Ok(None);
+    };
+
+    output(&format!(
+        "this worktree has no {NAME}, but the main checkout has {}\n",
+        main.name()
+    ))?;
+    let is_declined = !choice.approve && asks("Copy it to this worktree?")? == Some(false);
+    Ok((!is_declined).then_some(ProjectFile { root, ..main }))
+}
+
 fn create(root: PathBuf) -> Result<ProjectFile, Failure> {
-    let file = ProjectFile {
+    write(ProjectFile {
         bytes: proposal::propose(&root)?.into(),
         root,
-    };
+    })
+}
+
+fn write(file: ProjectFile) -> Result<ProjectFile, Failure> {
     let written = File::create_new(file.path()).and_then(|mut new| new.write_all(&file.bytes));
     written.map_err(about(&file.name()))?;
 
@@ -62,18 +91,16 @@ fn create(root: PathBuf) -> Result<ProjectFile, Failure> {
     Ok(file)
 }
 
-/// Returns whether a user who has seen the file approves it.
-fn asks(name: &str) -> io::Result<bool> {
-    let mut answer = String::new();
-    if io::stdin().is_terminal() && io::stdout().is_terminal() {
-        write!(
-            io::stdout(),
-            "Apply {name} to your jobs in this project? (yes/no) "
-        )?;
-        io::stdout().flush()?;
-        io::stdin().read_line(&mut answer)?;
+/// Returns whether the user agrees, or `None` without a terminal.
+fn asks(question: &str) -> Result<Option<bool>, Failure> {
+    if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
+        return Ok(None);
     }
-    Ok(matches!(&*answer.trim().to_ascii_lowercase(), "yes" | "y"))
+
+    let mut answer = String::new();
+    output(&format!("{question} (yes/no) "))?;
+    io::stdin().read_line(&mut answer).map_err(about("terminal"))?;
+    Ok(Some(matches!(&*answer.trim().to_ascii_lowercase(), "yes" | "y")))
 }
 
 fn about(subject: &str) -> impl Fn(io::Error) -> Failure {

@@ -1,0 +1,76 @@
+//! Worktrees, `afield shell`, and the habits that users bring from other tools.
+
+use afield_e2e::{library, require, script};
+
+use crate::common::accounts::check;
+
+/// Runs `script` in a repository with an approved `afield.toml`.
+fn in_project(script: &str) {
+    require(&["git", "script"]);
+    check(&format!("{}\n{script}", script!("habits/project.sh")));
+}
+
+#[test]
+fn an_approval_covers_linked_worktrees() {
+    in_project(script!("habits/approval.sh"));
+}
+
+#[test]
+fn a_worktree_needs_its_own_file() {
+    in_project(script!("habits/untracked.sh"));
+}
+
+#[test]
+fn a_project_file_applies_until_the_job_falls_back() {
+    in_project(script!("habits/fallback.sh"));
+}
+
+#[test]
+fn a_project_can_have_a_private_tmp_for_postgresql() {
+    require(&["/usr/lib/postgresql", &library("libnss_wrapper.so")]);
+    in_project(&[script!("servers/named.sh"), script!("habits/private_tmp.sh")].join("\n"));
+}
+
+fn shows_the_node(shell: &str) {
+    require(&[shell]);
+    in_project(&format!("shell={shell}\n{}", script!("habits/shell.sh")));
+}
+
+#[test]
+fn bash_shows_the_node() {
+    shows_the_node("bash");
+}
+
+#[test]
+#[ignore = "long run"]
+fn zsh_shows_the_node() {
+    shows_the_node("zsh");
+}
+
+#[test]
+#[ignore = "long run"]
+fn fish_shows_the_node() {
+    shows_the_node("fish");
+}
+
+#[test]
+fn a_contained_job_knows_its_node() {
+    check(script!("habits/node_variable.sh"));
+}
+
+#[test]
+fn a_login_is_an_address_and_the_first_node_is_offered_as_the_default() {
+    require(&["script"]);
+    check(script!("habits/addresses.sh"));
+}
+
+#[test]
+fn hints_fit_the_command() {
+    check(script!("habits/hints.sh"));
+}
+
+#[test]
+fn slow_steps_are_shown_and_erased() {
+    require(&["script", "tar"]);
+    check(script!("habits/progress.sh"));
+}
