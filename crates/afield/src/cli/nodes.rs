@@ -64,7 +64,7 @@ pub struct NodeAdd {
         hide_default_value = true
     )]
     pub name: String,
-    /// `USER@HOST`, `ssh://HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
+    /// `USER@HOST`, `ssh://HOST`, or a line from `afield node --invite` (`-`: read it)
     #[arg(conflicts_with = "command")]
     pub address: Option<String>,
     /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` per line

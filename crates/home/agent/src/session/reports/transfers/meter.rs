@@ -91,6 +91,32 @@ impl Meter {
     }
 }
 
+/// Follows a job's data that was read in one burst. The meter has then fallen silent, but a slow link needs seconds for it.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// The bytes that the job has given to the link in this period.
+    added: u64,
+    /// The number of periods for which the link has been behind since the job has added to that.
+    periods: usize,
+}
+
+impl Backlog {
+    pub fn add(&mut self, bytes: usize) {
+        self.added = self.added.saturating_add(bytes as u64);
+    }
+
+    /// Ends a period, after which the link has yet to deliver `bytes`. Returns whether to report those.
+    pub fn tick(&mut self, bytes: u64) -> bool {
+        let is_involved = std::mem::take(&mut self.added) >= BYTES_MIN || self.periods > 0;
+        self.periods = if is_involved && bytes >= BYTES_MIN {
+            self.periods + 1
+        } else {
+            0
+        };
+        self.periods >= PERIODS
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -111,6 +137,16 @@ mod tests {
             meter.tick(now);
         }
         meter.transfer().map(|transfer| transfer.to_string())
+    }
+
+    #[test]
+    fn a_burst_is_reported_until_it_has_arrived() {
+        let mut backlog = Backlog::default();
+        assert_eq!([1 << 20; 9].map(|bytes| backlog.tick(bytes)), [false; 9]);
+
+        backlog.add(1 << 20);
+        let reported = [900, 800, 700, 600, 500, 1, 500].map(|kibibytes| backlog.tick(kibibytes << 10));
+        assert_eq!(reported, [false, false, false, true, true, false, false]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use afield_streams::table::{OutputKind, Streams};
 use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
-use self::meter::Meter;
+use self::meter::{Backlog, Meter};
 use self::screen::Screen;
 use super::Reports;
 use crate::process::deputies::DeputyEntry;
@@ -43,6 +43,7 @@ struct Entry {
     /// The guest that has last moved data.
     pid: Pid,
     meter: Meter,
+    backlog: Backlog,
     screen: Option<Screen>,
     /// When the job was sent to the node, until that has executed its program.
     starting_since: Option<Instant>,
@@ -54,16 +55,24 @@ impl Entry {
             job: Arc::downgrade(&deputy.job_record),
             pid: deputy.pid,
             meter: Meter::default(),
+            backlog: Backlog::default(),
             starting_since: screen.is_some().then(Instant::now),
             screen,
         }
     }
 
-    /// Returns what the job is waiting for, if that is worth showing.
-    fn describe(&self, spooled: Option<&Transfer>, now: Instant) -> Option<String> {
+    /// Returns what the job is waiting for, if that is worth showing. Call once in each period.
+    fn describe(&mut self, spooled: Option<&Transfer>, backlog_bytes: u64, now: Instant) -> Option<String> {
+        let is_behind = self.backlog.tick(backlog_bytes);
         if let Some(transfer) = self.meter.transfer().or_else(|| spooled.cloned()) {
             let prefix = if spooled.is_some() { "catching up, " } else { "" };
             return Some(format!("{prefix}{transfer}"));
+        }
+        if is_behind {
+            return Some(format!(
+                "sending: {} left",
+                afield_proto::text::bytes(backlog_bytes)
+            ));
         }
 
         let elapsed = now.saturating_duration_since(self.starting_since?);
@@ -105,6 +114,9 @@ impl Transfers {
         let mut jobs = self.jobs.lock();
         let entry = jobs.entry(deputy.job).or_insert_with(|| Entry::new(deputy, None));
         entry.pid = deputy.pid;
+        if direction == Direction::Up {
+            entry.backlog.add(bytes);
+        }
         entry.meter.add(direction, bytes)
     }
 
@@ -203,6 +215,11 @@ impl Reports {
     /// Ends a period of all meters, and updates the terminals. Call every [`PERIOD`].
     pub(crate) fn tick_transfers(&self, is_catching_up: bool) {
         let (now, mut shown) = (Instant::now(), Vec::new());
+        let status = self.link.writer().status().filter(|status| status.down.is_none());
+        let backlog_bytes = status.map_or(0, |it| {
+            (it.traffic.unacknowledged_bytes + it.traffic.waiting_bytes) as u64
+        });
+
         let mut jobs = self.transfers.jobs.lock();
         jobs.retain(|_, entry| entry.job.strong_count() > 0);
         // The embedded node has no link to wait for.
@@ -217,7 +234,10 @@ impl Reports {
             .filter_map(|entry| entry.meter.transfer());
         let spooled = spooled.max_by_key(|transfer| transfer.bytes_per_second);
         for (job, entry) in jobs.iter_mut() {
-            match (entry.describe(spooled.as_ref(), now), &mut entry.screen) {
+            match (
+                entry.describe(spooled.as_ref(), backlog_bytes, now),
+                &mut entry.screen,
+            ) {
                 (Some(text), Some(_)) => shown.push((*job, text)),
                 (None, Some(screen)) => screen.hide(),
                 (_, None) => {}
