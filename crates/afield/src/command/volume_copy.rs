@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use afield_confine::copies::{Cause, Destination, Outcome, copy_requested};
@@ -12,7 +14,7 @@ use afield_link::resources::Volume;
 use afield_linux::Pid;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
-use afield_proto::{client, print_notice};
+use afield_proto::{client, print_notice, progress};
 use afield_sync::mpsc::{RecvTimeoutError, channel};
 use afield_text::{counted, printable};
 use afield_view::Guard;
@@ -42,17 +44,35 @@ pub fn copy(
         umask: process::umask(),
     };
 
-    let runtime = settings.runtime();
-    let source = |request| ask(&runtime, node, request);
+    let (runtime, received) = (settings.runtime(), AtomicU64::new(0));
+    let source = |request| {
+        ask(&runtime, node, request).inspect(|reply| _ = received.fetch_add(data_bytes(reply), Relaxed))
+    };
     let blocked = signals::blocked();
     let ending = ENDING_SIGNALS
         .into_iter()
         .fold(0, |set, signal| set | signals::only(signal));
     signals::set_blocked(blocked | (ending & !signals::ignored()));
-    let outcome = copy_requested(home, &source, &selections, choice.force);
+    let describe = || {
+        format!(
+            "node {}: copying from the volume: {}",
+            node.name,
+            bytes(received.load(Relaxed))
+        )
+    };
+    let outcome = progress::during(describe, || {
+        copy_requested(home, &source, &selections, choice.force)
+    });
     signals::set_blocked(blocked);
 
     report(&selections, &outcome.map_err(Failure::internal)?)
+}
+
+fn data_bytes(reply: &CopyReply) -> u64 {
+    match reply {
+        CopyReply::Parts(parts) => parts.iter().map(|part| part.data.len() as u64).sum(),
+        CopyReply::Listing(_) => 0,
+    }
 }
 
 /// Groups the given paths by their volumes.

@@ -38,7 +38,7 @@ pub mod no_follow;
 pub mod paths;
 pub mod processes;
 pub mod program;
-mod repositories;
+pub mod repositories;
 pub mod requests;
 pub mod targets;
 

@@ -13,12 +13,13 @@ use afield_file_service::files::FileService;
 use afield_link::wire::{HandleHeader, HandleOp, presentable};
 use afield_linux::Pid;
 use afield_proto::messages::RunRequest;
+use afield_proto::progress::QUIET_TIME;
 use afield_proto::reports::Transfer;
 use afield_streams::table::{OutputKind, Streams};
 use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
-use self::meter::Meter;
+use self::meter::{Backlog, Meter};
 use self::screen::Screen;
 use super::Reports;
 use crate::process::deputies::DeputyEntry;
@@ -42,7 +43,10 @@ struct Entry {
     /// The guest that has last moved data.
     pid: Pid,
     meter: Meter,
+    backlog: Backlog,
     screen: Option<Screen>,
+    /// When the job was sent to the node, until that has executed its program.
+    starting_since: Option<Instant>,
 }
 
 impl Entry {
@@ -51,8 +55,28 @@ impl Entry {
             job: Arc::downgrade(&deputy.job_record),
             pid: deputy.pid,
             meter: Meter::default(),
+            backlog: Backlog::default(),
+            starting_since: screen.is_some().then(Instant::now),
             screen,
         }
+    }
+
+    /// Returns what the job is waiting for, if that is worth showing. Call once in each period.
+    fn describe(&mut self, spooled: Option<&Transfer>, backlog_bytes: u64, now: Instant) -> Option<String> {
+        let is_behind = self.backlog.tick(backlog_bytes);
+        if let Some(transfer) = self.meter.transfer().or_else(|| spooled.cloned()) {
+            let prefix = if spooled.is_some() { "catching up, " } else { "" };
+            return Some(format!("{prefix}{transfer}"));
+        }
+        if is_behind {
+            return Some(format!(
+                "sending: {} left",
+                afield_proto::text::bytes(backlog_bytes)
+            ));
+        }
+
+        let elapsed = now.saturating_duration_since(self.starting_since?);
+        (elapsed >= QUIET_TIME).then(|| format!("starting the job ({} s)", elapsed.as_secs()))
     }
 }
 
@@ -73,6 +97,14 @@ impl Transfers {
         self.jobs.lock().insert(root.job, Entry::new(root, screen));
     }
 
+    /// Notes that the node has executed the program of `job`, or has failed to.
+    pub(crate) fn end_start(&self, job: Pid) {
+        if let Some(entry) = self.jobs.lock().get_mut(&job) {
+            entry.starting_since = None;
+            entry.screen.iter_mut().for_each(Screen::hide);
+        }
+    }
+
     pub(crate) fn set_starter(&self, pid: Pid) {
         self.starter.store(pid.get(), Ordering::Release);
     }
@@ -82,6 +114,9 @@ impl Transfers {
         let mut jobs = self.jobs.lock();
         let entry = jobs.entry(deputy.job).or_insert_with(|| Entry::new(deputy, None));
         entry.pid = deputy.pid;
+        if direction == Direction::Up {
+            entry.backlog.add(bytes);
+        }
         entry.meter.add(direction, bytes)
     }
 
@@ -180,6 +215,11 @@ impl Reports {
     /// Ends a period of all meters, and updates the terminals. Call every [`PERIOD`].
     pub(crate) fn tick_transfers(&self, is_catching_up: bool) {
         let (now, mut shown) = (Instant::now(), Vec::new());
+        let status = self.link.writer().status().filter(|status| status.down.is_none());
+        let backlog_bytes = status.map_or(0, |it| {
+            (it.traffic.unacknowledged_bytes + it.traffic.waiting_bytes) as u64
+        });
+
         let mut jobs = self.transfers.jobs.lock();
         jobs.retain(|_, entry| entry.job.strong_count() > 0);
         // The embedded node has no link to wait for.
@@ -193,20 +233,19 @@ impl Reports {
             .filter(|_| is_catching_up)
             .filter_map(|entry| entry.meter.transfer());
         let spooled = spooled.max_by_key(|transfer| transfer.bytes_per_second);
-        let prefix = if spooled.is_some() { "catching up, " } else { "" };
         for (job, entry) in jobs.iter_mut() {
             match (
+                entry.describe(spooled.as_ref(), backlog_bytes, now),
                 &mut entry.screen,
-                entry.meter.transfer().or_else(|| spooled.clone()),
             ) {
-                (Some(_), Some(transfer)) => shown.push((*job, transfer)),
-                (Some(screen), None) => screen.hide(),
-                (None, _) => {}
+                (Some(text), Some(_)) => shown.push((*job, text)),
+                (None, Some(screen)) => screen.hide(),
+                (_, None) => {}
             }
         }
         drop(jobs);
 
-        for (job, transfer) in shown {
+        for (job, text) in shown {
             let is_member = |pid| self.guests.deputy(pid).is_some_and(|deputy| deputy.job == job);
             let terminal = is_member(job)
                 .then(|| screen::foreground_terminal(job, is_member))
@@ -214,7 +253,7 @@ impl Reports {
             self.transfers.with_screen(job, |screen| match terminal {
                 Some(terminal) => screen.show(
                     terminal,
-                    &format!("afield: node {}: {prefix}{transfer}", self.link.name()),
+                    &format!("afield: node {}: {text}", self.link.name()),
                     now,
                 ),
                 None => screen.hide(),
