@@ -411,6 +411,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn ports(&self, _: Pid, _: afield_link::ports::PortReport) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn keep_stderr(&self, _: Pid) -> Result<(), ()> {
         Ok(())
     }

@@ -1,12 +1,11 @@
 //! Turns `--contain` and its ports into a job's settings.
 
-use std::collections::BTreeSet;
-
 use afield_link::contain::Containment;
+use afield_link::ports::Ports;
 use afield_view::View;
 
 use crate::cli::ContainArguments;
-use crate::config::{Options, Settings};
+use crate::config::{Options, Settings, ports};
 use crate::failure::Failure;
 
 /// Checks the ports. A project's file may have supplied any of the options.
@@ -16,16 +15,15 @@ pub fn check(arguments: &ContainArguments) -> Result<(), Failure> {
             "--publish and --home-port need --contain: other jobs use home's loopback anyway",
         ));
     }
-    match arguments
-        .publish
-        .iter()
-        .find(|port| arguments.home_port.contains(port))
-    {
-        Some(port) => Err(Failure::internal(format!(
-            "port {port} would lead in a circle: remove it from --publish or from --home-port"
-        ))),
-        None => Ok(()),
-    }
+
+    let Ports {
+        published, at_home, ..
+    } = arguments.ports();
+    ports::check(&published, &at_home).map_err(|conflict| {
+        Failure::internal(format!(
+            "{conflict}: name it only once in --publish and --home-port"
+        ))
+    })
 }
 
 /// Returns the settings of a job if it is contained. Its private `/tmp` is then the node's, and no layer of its `view`.
@@ -50,10 +48,8 @@ pub fn settings(
     view.exclusive
         .take_if(|_| view.audit.is_none() && view.devices.is_empty());
 
-    let distinct = |ports: &[u16]| BTreeSet::from_iter(ports).into_iter().copied().collect();
     Ok(Some(Containment {
-        published_ports: distinct(&arguments.publish),
-        home_ports: distinct(&arguments.home_port),
+        ports: arguments.ports(),
         private_tmp,
         has_secrets: !view.encrypt.is_empty(),
         description: super::nested::describe(node, settings, options)?,

@@ -121,22 +121,13 @@ fn demands(options: &Options, saved: &[String]) -> Result<BTreeSet<String>, Fail
         None => {}
     }
 
-    all.extend(
-        options
-            .contain
-            .publish
-            .iter()
-            .map(|port| format!("--publish {port}")),
-    );
-    all.extend(
-        options
-            .contain
-            .home_port
-            .iter()
-            .map(|port| format!("--home-port {port}")),
-    );
+    let ports = options.contain.ports();
+    let published = ports.published.iter().chain(&ports.on_demand);
+    all.extend(published.map(|pair| format!("--publish {pair}")));
+    all.extend(ports.at_home.iter().map(|pair| format!("--home-port {pair}")));
 
     let flags = [
+        (ports.is_automatic, "--publish auto"),
         (view.no_network, "--no-network"),
         (view.private_tmp, "--private-tmp"),
         (view.resources.node_network, "--node-network"),

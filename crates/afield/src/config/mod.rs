@@ -10,6 +10,7 @@ mod file;
 pub mod hosts;
 mod log_aliases;
 pub mod node_directories;
+pub mod ports;
 pub mod project;
 mod scheduling;
 pub mod slurm;

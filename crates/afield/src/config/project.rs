@@ -4,7 +4,6 @@
 //! approvals are beside the configuration, where no confined job can write.
 
 use std::fs::File;
-use std::num::NonZeroU16;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
@@ -14,6 +13,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::file::{self, Invalid};
+use super::ports::{self, Conflict, Port, Publish, PublishList};
 use super::{ConfigError, Settings, environment};
 
 pub const NAME: &str = "afield.toml";
@@ -33,11 +33,15 @@ pub struct Project {
     pub contain: bool,
     pub volumes: Vec<Spanned<PathBuf>>,
     pub own: Vec<Spanned<PathBuf>>,
-    pub publish: Vec<Spanned<NonZeroU16>>,
-    pub home_ports: Vec<Spanned<NonZeroU16>>,
+    publish: Option<Spanned<PublishList>>,
+    pub home_ports: Vec<Spanned<Port>>,
 }
 
 impl Project {
+    pub fn published(&self) -> &[Publish] {
+        self.publish.as_ref().map_or(&[], |list| &list.get_ref().0)
+    }
+
     fn validate(self) -> Result<Self, Invalid> {
         for (index, entry) in self.volumes.iter().enumerate() {
             let path = entry.get_ref();
@@ -69,18 +73,29 @@ impl Project {
             );
             return Err((entry.span(), why));
         }
-        if let Some(port) = self
-            .publish
-            .first()
-            .or(self.home_ports.first())
-            .filter(|_| !self.contain)
-        {
-            return Err((port.span(), "only with `contain = true`".to_owned()));
-        }
-        if let Some(port) = self.home_ports.iter().find(|port| self.publish.contains(port)) {
-            return Err((port.span(), format!("{} is also in `publish`", port.get_ref())));
-        }
+        self.validate_ports()?;
         Ok(self)
+    }
+
+    fn validate_ports(&self) -> Result<(), Invalid> {
+        let publish = self
+            .publish
+            .as_ref()
+            .filter(|_| !self.published().is_empty())
+            .map(Spanned::span);
+        let home_ports = self.home_ports.first().map(Spanned::span);
+        if let Some(span) = publish.clone().or(home_ports.clone()).filter(|_| !self.contain) {
+            return Err((span, "only with `contain = true`".to_owned()));
+        }
+
+        let at_home = Vec::from_iter(self.home_ports.iter().map(|port| port.get_ref().0));
+        ports::check(&Publish::ports(self.published()), &at_home).map_err(|conflict| {
+            let span = match conflict {
+                Conflict::Published(_) => publish,
+                Conflict::Circle(_) | Conflict::AtHome(_) => home_ports,
+            };
+            (span.unwrap_or_default(), format!("{conflict}: name it only once"))
+        })
     }
 }
 
@@ -215,7 +230,14 @@ mod tests {
             ("publish = [0]", "1: `publish`: invalid value"),
             (
                 "contain = true\npublish = [1]\nhome_ports = [1]",
-                "3: `home_ports`: 1 is also",
+                "3: `home_ports`: port 1 would lead in a circle",
+            ),
+            ("publish = 'auto'", "1: `publish`: only with"),
+            ("publish = 'all'", "1: `publish`: invalid value"),
+            ("home_ports = [1,\n'auto']", "2: `home_ports`: invalid value"),
+            (
+                "contain = true\npublish = [1, '1:2']",
+                "2: `publish`: home's port 1 cannot",
             ),
         ] {
             let error = parse(text.as_bytes()).unwrap_err().to_string();

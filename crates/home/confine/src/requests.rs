@@ -15,7 +15,7 @@ use crate::processes::{JobMembership, Recipients};
 /// The remote procedures that an untrusted node may call at home. They affect only that node's own guests and
 /// its connection to home.
 const PROCEDURES: &str = "fork children unfork exec name title exit stop crashes needs_cpu unsupported refused deserted \
-    clocks receipts leftovers_changed check_program opened_from_cache keep_stderr \
+    clocks receipts leftovers_changed check_program opened_from_cache keep_stderr ports \
     starves spooling waits notice vacate evict farewell released ping descriptors ignores reap opened maps set is_linked";
 
 /// The `ioctl` commands allowed to a job with access limits. `TIOCSTI`, for example, is left out because it

@@ -23,8 +23,9 @@ pub(crate) enum ToRelay {
     Notifications(Vec<u8>),
     /// Exchange the messages of the attached socket with this UDP port.
     Datagrams(SocketAddr),
-    /// Listen on this port of home's loopback. The relay sends the [`Outcome`] on the attached channel, and another for each
-    /// connection. Init answers those with a socket, if the job accepts the connection.
+    /// Listen on this port of home's loopback, or on any for 0. The relay sends [`Bound`] on the attached channel, and again for each
+    /// connection. Init answers those with a socket, if the job accepts the connection. When init shuts the channel down, the relay
+    /// closes the port and then the channel.
     Publish(u16),
     /// Serve [`WatchRequest`]s on the attached channel, with an `inotify` instance at home.
     Watch,
@@ -51,6 +52,8 @@ pub(crate) struct Stop {
 }
 
 pub(crate) type Outcome = Result<(), Errno>;
+/// The port on which home listens.
+pub(crate) type Bound = Result<u16, Errno>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Address {

@@ -17,6 +17,7 @@ use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_intercept::SupervisorState;
 use afield_intercept::members::MemberCalls;
+use afield_intercept::refused_ports::RefusedPorts;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
 use afield_linux::{Errno, Pid};
@@ -44,6 +45,7 @@ struct Monitor {
     job: Arc<Job>,
     relay: Pid,
     listener: Arc<Listener>,
+    refused_ports: Arc<RefusedPorts>,
     /// The handles of the job's inherited descriptors.
     inherited: HashSet<u64>,
     /// The IDs of the job's own mounts of home's files.
@@ -96,6 +98,7 @@ pub(crate) fn start(
         job: Arc::clone(&job),
         relay: spawn.pid,
         listener: Arc::clone(&listener),
+        refused_ports: RefusedPorts::new(&supervisor.context, spawn.pid, init),
         inherited,
         mounts,
         quota: limits.guests.map(|_| (quota.clone(), Vec::new())),
@@ -104,7 +107,7 @@ pub(crate) fn start(
     let home_ports = spawn
         .containment
         .as_ref()
-        .map(|it| it.home_ports.clone())
+        .map(|it| it.ports.leading_home())
         .unwrap_or_default();
     let new_sessions = (!limits.competes && autogroups::are_in_effect())
         .then(|| autogroups::start(Arc::clone(&job), Arc::clone(&listener)))
@@ -114,6 +117,7 @@ pub(crate) fn start(
         listener,
         job: Arc::clone(&job),
         home_ports,
+        refused_ports: Arc::clone(&monitor.refused_ports),
         new_sessions,
         held: Default::default(),
     }
@@ -194,7 +198,12 @@ impl Monitor {
                 }
                 Ok(())
             }
+            FromInit::Ports(report) => {
+                let home = &self.supervisor.context.home;
+                home.ports(relay, report).map_err(io::Error::other)
+            }
             FromInit::Exited(status) => {
+                self.refused_ports.flush();
                 afield_context::receipts::note_exit(&self.supervisor.context, relay, status);
                 self.supervisor
                     .context

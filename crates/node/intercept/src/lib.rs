@@ -105,6 +105,7 @@ mod queries;
 pub mod queue_access;
 mod queues;
 mod receivers;
+pub mod refused_ports;
 mod rendezvous;
 pub mod segments;
 mod semaphores;

@@ -23,6 +23,7 @@ use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
 use crate::held_calls::HeldCalls;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
+use crate::refused_ports::RefusedPorts;
 use crate::{SupervisorState, handlers, paths};
 
 /// How often the calls that wait for home are checked, since nothing reports a member's signal or death.
@@ -36,6 +37,7 @@ pub struct MemberCalls {
     pub listener: Arc<Listener>,
     pub job: Arc<Job>,
     pub home_ports: Vec<u16>,
+    pub refused_ports: Arc<RefusedPorts>,
     /// The queue of the thread that answers `setsid`, for a job with idle priority.
     pub new_sessions: Option<SyncSender<Notification>>,
     pub held: HeldCalls,
@@ -251,6 +253,7 @@ impl MemberCalls {
     }
 
     /// Examines the address in argument `index`. Only speed depends on this, since the job's network leads nowhere by itself.
+    /// Also notes a connection that stays in the job.
     fn may_lead_home(&self, call: &Notification, index: usize) -> bool {
         let mut address =
             vec![0; (call.arguments[index + 1] as u32 as usize).min(size_of::<libc::sockaddr_in6>())];
@@ -260,8 +263,14 @@ impl MemberCalls {
 
         match address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes()) {
             Some(path) => call.number as u32 == nr::CONNECT && matches!(path, [1..=u8::MAX, ..]),
-            None => routes::socket_address(&address)
-                .is_some_and(|address| addresses::leads_home(address, &self.home_ports)),
+            None => routes::socket_address(&address).is_some_and(|address| {
+                let leads_home = addresses::leads_home(address, &self.home_ports);
+                if !leads_home && call.number as u32 == nr::CONNECT {
+                    self.refused_ports
+                        .note(call.tid, call.arguments[0] as u32, address.port());
+                }
+                leads_home
+            }),
         }
     }
 

@@ -19,10 +19,7 @@ pub const DESCRIPTION_PATH: &str = "/.afield/job";
 /// The settings of one contained job, in which the jobs of a session may differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Containment {
-    /// The job's loopback ports that are reachable on home's loopback.
-    pub published_ports: Vec<u16>,
-    /// Home's loopback ports that are reachable on the job's loopback.
-    pub home_ports: Vec<u16>,
+    pub ports: crate::ports::Ports,
     /// Set if the job has its own `/tmp`. Lists the entries of home's that stay visible.
     pub private_tmp: Option<Vec<OsString>>,
     /// Whether temporary files may hold the plaintext of `--encrypt`, and so must stay off the node's disk.

@@ -16,6 +16,7 @@ use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use crate::outage::{CachedOpens, WaitingCall};
+use crate::ports::PortReport;
 use crate::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
@@ -24,7 +25,7 @@ use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 21)]
+#[interface(name = "afield.node", version = 22)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -273,7 +274,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 17)]
+#[interface(name = "afield.home", version = 18)]
 pub trait Home {
     /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
     /// an errno.
@@ -342,6 +343,9 @@ pub trait Home {
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: Pid, text: String);
+    /// Asks home to tell the user about the ports of the contained job `pid`.
+    #[maybe]
+    fn ports(&self, pid: Pid, report: PortReport);
     /// Asks home to move its guests elsewhere because the node is shutting down. Replies after the attempt,
     /// with the number of guests that remain.
     #[at_most_once]

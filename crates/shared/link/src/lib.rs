@@ -55,6 +55,7 @@ pub mod packets;
 pub mod page_cache;
 pub mod piggyback;
 pub mod platform;
+pub mod ports;
 pub mod post_op;
 pub mod preamble;
 pub mod prefetch;
@@ -75,4 +76,4 @@ pub mod wire;
 pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 59;
+pub const PROTOCOL: u32 = 60;

@@ -1,6 +1,7 @@
 //! Jobs with `--contain`. Tests of other subjects run in this way too, under names that begin with `contained::`.
 
 mod callers;
+mod ports;
 mod services;
 
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};

@@ -9,16 +9,16 @@
 //! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
 //! | a symbolic link or a file in a path | that path |
 //! | `--no-network`, or a restricted node without `network` | the ports |
-//! | a port that is in use at home, as by the project's previous job | that port of `publish` |
+//! | `--publish` or `--home-port` | each entry that has one of their ports, without a message |
 
 use std::fmt::Display;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use afield_confine::paths::enters;
 use afield_deputy::run::program;
+use afield_link::ports::PortPair;
 use afield_link::resources::NodeDirectory;
 use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
@@ -26,6 +26,7 @@ use afield_text::{printable, shell_word};
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
 use crate::command::{absolute, nested, view};
+use crate::config::ports::Publish;
 use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
 use crate::config::{Options, Settings, Source};
 use crate::failure::Failure;
@@ -246,7 +247,7 @@ impl Merger<'_> {
 
     fn add_containment(&mut self, project: &Project) -> Result<(), Failure> {
         self.run.contain.contain |= project.contain;
-        if project.publish.is_empty() && project.home_ports.is_empty() {
+        if project.published().is_empty() && project.home_ports.is_empty() {
             return Ok(());
         }
         if !self.has_network()? {
@@ -254,23 +255,22 @@ impl Merger<'_> {
             return Ok(());
         }
 
-        for entry in project.publish.iter().chain(&project.home_ports) {
-            let (port, ports) = (entry.get_ref().get(), &mut self.run.contain);
-            if ports.publish.contains(&port) || ports.home_port.contains(&port) {
-                continue;
-            }
-
-            if project.home_ports.contains(entry) {
-                ports.home_port.push(port);
-            } else if TcpListener::bind((Ipv4Addr::LOCALHOST, port))
-                .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-            {
-                // The project's tests must be able to run beside its server.
-                self.note(format!("port {port} is not published: it is in use at home"));
-            } else {
-                ports.publish.push(port);
+        let (given, arguments) = (self.run.contain.ports(), &mut self.run.contain);
+        let is_free = |pair: PortPair| {
+            !given
+                .published
+                .iter()
+                .chain(&given.at_home)
+                .any(|it| it.overlaps(pair))
+        };
+        for entry in project.published() {
+            match *entry {
+                Publish::Auto => arguments.publish.push(Publish::Auto),
+                Publish::Port(pair) => arguments.on_demand.extend(is_free(pair).then_some(pair)),
             }
         }
+        let at_home = project.home_ports.iter().map(|entry| *entry.get_ref());
+        arguments.home_port.extend(at_home.filter(|port| is_free(port.0)));
         Ok(())
     }
 

@@ -101,7 +101,14 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         node,
         ("node_modules", "packages, and the caches of Vite and others"),
     )];
-    Ok([HEAD, &list(VOLUMES, &volumes), &list(OWN, &own), PORTS].concat())
+    Ok([
+        HEAD,
+        &list(VOLUMES, &volumes),
+        &list(OWN, &own),
+        PORTS,
+        crate::config::ports::AUTO_OFFER,
+    ]
+    .concat())
 }
 
 /// Formats a key with the entries that apply, if there are any.

@@ -591,6 +591,12 @@ impl Listener {
 
                 if let Some(containment) = &mut request.spawn.containment {
                     containment.confinement = session.export.view().digest_of_rights();
+                    if session.export.view().is_restricted()
+                        && std::mem::take(&mut containment.ports.is_automatic)
+                    {
+                        let text = "ports are not published automatically on a restricted node: name those that you need";
+                        tell(ToDeputy::Notice(text.to_owned()))?;
+                    }
                 }
 
                 let job = Job::new(pid, supervisor);

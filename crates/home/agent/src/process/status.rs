@@ -23,6 +23,8 @@ const REPORTED_CALLS_MAX: usize = 512;
 
 /// Maximum number of distinct diagnostic messages from a node that are shown to the user per job.
 const NOTICES_MAX: usize = 16;
+/// Likewise for the messages about a contained job's ports, which must not displace the others.
+const PORT_NOTICES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub struct EntryStatus {
@@ -231,6 +233,7 @@ pub struct Sent {
 pub struct Notices {
     calls: HashSet<u32>,
     texts: HashSet<String>,
+    port_texts: HashSet<String>,
 }
 
 impl Notices {
@@ -240,6 +243,10 @@ impl Notices {
 
     pub fn admit_text(&mut self, text: &str) -> bool {
         self.texts.len() < NOTICES_MAX && self.texts.insert(text.to_owned())
+    }
+
+    pub fn admit_port_text(&mut self, text: &str) -> bool {
+        self.port_texts.len() < PORT_NOTICES_MAX && self.port_texts.insert(text.to_owned())
     }
 }
 

@@ -326,6 +326,10 @@ impl Home for Server<'_> {
         self.session.guests.notices().notice(pid, &text)
     }
 
+    fn ports(&self, pid: Pid, report: afield_link::ports::PortReport) -> Result<(), SessionError> {
+        self.session.reports.report_ports(pid, &report)
+    }
+
     fn evict(&self, pid: Pid, bytes: u64, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
         self.session
             .guests

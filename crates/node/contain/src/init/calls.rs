@@ -19,7 +19,7 @@ use rustix::thread::{
     set_capabilities,
 };
 
-use super::{Init, connections, watches};
+use super::{Init, connections, publishing, watches};
 
 /// How often a member that waits for a directory's lock tries again.
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
@@ -35,6 +35,7 @@ pub(super) const SUCCESS: Verdict = Ok(Some(Answer::Result(0)));
 pub(super) fn dispatch(init: &Arc<Init>, call: MemberCall) -> io::Result<()> {
     let handler: fn(&Arc<Init>, &MemberCall) -> Verdict = match call.number {
         nr::CONNECT | nr::SENDTO => connections::use_address,
+        nr::LISTEN => publishing::listen,
         nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => watches::create,
         nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH => watches::change,
         nr::FLOCK => lock_directory,

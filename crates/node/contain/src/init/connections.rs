@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::contained::addresses;
 use afield_guests::contained::{Channel, MemberCall};
 use afield_guests::sys::memory;
-use afield_link::wire::plain_error;
+use afield_link::ports::Ports;
 use afield_linux::{Errno, routes};
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags};
@@ -30,18 +30,21 @@ use crate::{is_readable, sys};
 /// How long a `connect` waits for home's result. After that it is in progress, so that the program's timeouts and signals apply.
 const PROMPT_TIME: Duration = Duration::from_secs(1);
 /// More than the longest interval at which TCP repeats a `SYN`.
-const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(70);
-const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+pub(super) const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(70);
+pub(super) const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 pub(super) struct Connections {
+    /// The job's ports that lead home.
     home_ports: Vec<u16>,
+    /// Home's number for each of them.
+    numbers_at_home: HashMap<u16, u16>,
     /// The listeners that keep members from binding those ports. Held while a connection is made, so that each listener has only one.
     reserved: Mutex<HashMap<SocketAddr, OwnedFd>>,
 }
 
 impl Connections {
-    pub fn new(home_ports: &[u16]) -> Result<Self, Errno> {
-        let mut reserved = HashMap::new();
+    pub fn new(ports: &Ports) -> Result<Self, Errno> {
+        let (home_ports, mut reserved) = (ports.leading_home(), HashMap::new());
         for address in home_ports
             .iter()
             .flat_map(|&port| LOOPBACKS.map(|ip| SocketAddr::new(ip, port)))
@@ -52,9 +55,20 @@ impl Connections {
             }
         }
         Ok(Self {
-            home_ports: home_ports.to_vec(),
+            home_ports,
+            numbers_at_home: ports.at_home.iter().map(|pair| (pair.job, pair.home)).collect(),
             reserved: Mutex::new(reserved),
         })
+    }
+
+    /// Returns the address at home to which a member's `address` leads.
+    pub fn at_home(&self, mut address: SocketAddr) -> SocketAddr {
+        if let Some(port) = self.numbers_at_home.get(&address.port())
+            && addresses::is_own(address.ip())
+        {
+            address.set_port(*port);
+        }
+        address
     }
 }
 
@@ -114,6 +128,10 @@ fn connect_at_home(
     address: Address,
 ) -> io::Result<Channel<(), Outcome>> {
     let service = services::recognize(init, call, &address);
+    let address = match address {
+        Address::Internet(address) => Address::Internet(init.connections.at_home(address)),
+        path @ Address::Path(_) => path,
+    };
     ask_relay(init, &ToRelay::Connect(kind.as_raw(), address, service))
 }
 
@@ -222,32 +240,4 @@ fn is_bound_on_node(file: &OwnedFd) -> Result<bool, Errno> {
     let probe = net::socket(AddressFamily::UNIX, SocketType::DGRAM, None)?;
     Ok(net::connect(probe, &SocketAddrUnix::new(calls::link_to(file))?)
         != Err(rustix::io::Errno::CONNREFUSED))
-}
-
-/// Makes one of the job's ports reachable on home's loopback.
-pub(super) fn publish(init: &Arc<Init>, port: u16) -> io::Result<()> {
-    let relay = ask_relay(init, &ToRelay::Publish(port))?;
-    if let Err(errno) = relay.receive()? {
-        return Err(io::Error::other(format!(
-            "--publish {port}: {} at home; choose another port",
-            plain_error(errno)
-        )));
-    }
-
-    init.spawn(move |_| {
-        // The relay has notified the user if it stops listening.
-        while relay.receive().is_ok() {
-            match LOOPBACKS.iter().find_map(|ip| {
-                TcpStream::connect_timeout(&SocketAddr::new(*ip, port), RETRANSMISSION_TIME_MAX).ok()
-            }) {
-                Some(socket) => {
-                    socket.set_nodelay(true)?;
-                    socket.set_nonblocking(true)?;
-                    relay.send_with(&(), socket)?;
-                }
-                None => relay.send(&())?,
-            }
-        }
-        Ok(())
-    })
 }

@@ -187,7 +187,8 @@ impl Datagrams {
                 SocketFlags::NONBLOCK,
                 None,
             )?;
-            init.relay.send_with(&ToRelay::Datagrams(to), theirs)?;
+            let at_home = init.connections.at_home(to);
+            init.relay.send_with(&ToRelay::Datagrams(at_home), theirs)?;
             Ok(ours)
         })?;
         if is_query {

@@ -14,6 +14,8 @@ mod names;
 pub(crate) mod network;
 mod pauses;
 mod processes;
+mod publishing;
+mod servers;
 mod services;
 mod watches;
 
@@ -36,6 +38,7 @@ use self::datagrams::Datagrams;
 use self::first::First;
 use self::mounts::Mounts;
 use self::processes::Processes;
+use self::publishing::Publishing;
 use self::watches::Watches;
 use crate::messages::{FromRelay, Stop, ToRelay};
 use crate::{OWN_FAILURE, Program, Settings, Step, sys};
@@ -52,6 +55,7 @@ struct Init {
     /// Home's host name.
     home_name: Vec<u8>,
     connections: Connections,
+    publishing: Publishing,
     datagrams: Datagrams,
     watches: Watches,
 }
@@ -116,7 +120,6 @@ struct MainLoop {
     processes: Processes,
     /// Set until the job starts.
     first: Option<First>,
-    published_ports: Vec<u16>,
     phase: Phase,
 }
 
@@ -162,8 +165,9 @@ impl MainLoop {
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
 
         let init = Arc::new(Init {
-            connections: Connections::new(&settings.containment.home_ports)
+            connections: Connections::new(&settings.containment.ports)
                 .step("reserving the ports of --home-port")?,
+            publishing: Publishing::new(&settings.containment.ports, first.pid),
             datagrams: Datagrams::new(host).step("eventfd")?,
             watches: Watches::default(),
             session,
@@ -196,7 +200,6 @@ impl MainLoop {
             init,
             processes: Processes::new(first.pid, first.group, slave),
             first: Some(first),
-            published_ports: settings.containment.published_ports.clone(),
             phase: Phase::Running,
         })
     }
@@ -264,13 +267,11 @@ impl MainLoop {
     }
 
     fn start(&mut self) -> io::Result<()> {
-        let (first, ports) = (self.first.take(), std::mem::take(&mut self.published_ports));
+        let first = self.first.take();
         self.init.relay.send(&ToRelay::Start)?;
 
         self.init.spawn(move |init| {
-            ports
-                .into_iter()
-                .try_for_each(|port| connections::publish(init, port))?;
+            publishing::start(init)?;
             first.map_or(Ok(()), First::release)
         })
     }
@@ -333,6 +334,7 @@ impl MainLoop {
         self.phase = Phase::Ending;
         self.init.spawn(move |init| {
             if has_members {
+                init.publishing.end_job()?;
                 leftovers::report(init);
             } else {
                 init.datagrams.flush(init)?;

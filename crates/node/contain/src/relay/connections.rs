@@ -13,7 +13,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, 
 use super::pump::Pump;
 use super::tasks::{Task, Tasks};
 use crate::init::network::family_of;
-use crate::messages::{Address, Outcome};
+use crate::messages::{Address, Bound, Outcome};
 use crate::services::Service;
 
 /// Connects a socket at home, and then starts its [`Pump`].
@@ -137,8 +137,9 @@ impl Task for Connector {
 /// Accepts the connections to a published port.
 pub(super) struct Publisher {
     port: u16,
-    init: Channel<Outcome, ()>,
+    /// This is dropped first, since init takes the end of the channel for the end of the listener.
     listener: Option<OwnedFd>,
+    init: Channel<Bound, ()>,
 }
 
 impl Publisher {
@@ -150,7 +151,7 @@ impl Publisher {
         }
     }
 
-    fn listen(&mut self) -> Outcome {
+    fn listen(&mut self) -> Bound {
         let listener = net::socket_with(
             AddressFamily::INET,
             SocketType::STREAM,
@@ -161,9 +162,12 @@ impl Publisher {
         sockopt::set_tcp_nodelay(&listener, true)?;
         net::bind(&listener, &SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))?;
         net::listen(&listener, libc::SOMAXCONN)?;
+        if self.port == 0 {
+            self.port = SocketAddr::try_from(net::getsockname(&listener)?)?.port();
+        }
 
         self.listener = Some(listener);
-        Ok(())
+        Ok(self.port)
     }
 }
 
@@ -171,23 +175,33 @@ impl Task for Publisher {
     fn waits(&self) -> Vec<(BorrowedFd<'_>, PollFlags)> {
         self.listener
             .iter()
-            .map(|listener| (listener.as_fd(), PollFlags::IN))
+            .flat_map(|listener| [listener.as_fd(), self.init.as_fd()])
+            .map(|file| (file, PollFlags::IN))
             .collect()
     }
 
-    fn step(&mut self, _: &[PollFlags], tasks: &Arc<Tasks>) -> io::Result<bool> {
+    fn step(&mut self, events: &[PollFlags], tasks: &Arc<Tasks>) -> io::Result<bool> {
         let Some(listener) = &self.listener else {
             let outcome = self.listen();
             return self.init.send(&outcome).map(|()| outcome.is_ok());
         };
+
+        if events.get(1).is_some_and(|events| !events.is_empty()) {
+            return Ok(false);
+        }
 
         let home = match net::accept_with(listener, SocketFlags::NONBLOCK).map_err(Errno::from) {
             Err(Errno::EAGAIN | Errno::EINTR | Errno::ECONNABORTED) => return Ok(true),
             accepted => accepted?,
         };
 
-        self.init.send(&Ok(()))?;
-        match self.init.receive_with()?.1.descriptor {
+        self.init.send(&Ok(self.port))?;
+        let job = match self.init.receive_with() {
+            // The next step closes the port.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => None,
+            answer => answer?.1.descriptor,
+        };
+        match job {
             Some(job) => tasks.add(Pump::new(job, home, SocketType::STREAM, false, None)),
             None => super::pump::reset(&home)?,
         }

@@ -71,18 +71,28 @@ pub enum FromInit {
     Ready,
     /// A message for the user.
     Notice(String),
+    Ports(afield_link::ports::PortReport),
     /// The content cache is to leave room for a copy of this size. The session then closes the descriptor that this carries.
-    MakeRoom { bytes: u64, inodes: u64 },
+    MakeRoom {
+        bytes: u64,
+        inodes: u64,
+    },
     /// Init has sent the signals for a [`ToInit::Hold`].
     Held,
     /// The first process has ended with this wait status. [`Finished`](Self::Finished) may have to wait for home.
     Exited(i32),
     /// The answer to a held call. Without a result, the kernel executes it.
-    Answered { id: u64, result: Option<i64> },
+    Answered {
+        id: u64,
+        result: Option<i64>,
+    },
     /// A signal has interrupted this call.
     Interrupted(MemberCall),
     /// The first process has stopped, possibly for a signal that came from home.
-    Stopped { signal: i32, is_relayed: bool },
+    Stopped {
+        signal: i32,
+        is_relayed: bool,
+    },
     /// Something other than home has ended that stop.
     Continued,
     /// The relay is to end with this wait status. Any remaining members pass to its child `heir`.

@@ -488,6 +488,10 @@ fn call_every_procedure(s: &mut Scene) {
             "unsupported" => home.unsupported(afield_linux::Pid::new(pid), 0, Errno::SUCCESS),
             "refused" => home.refused(afield_linux::Pid::new(pid), 0, Errno::SUCCESS, String::new()),
             "notice" => home.notice(afield_linux::Pid::new(pid), String::new()),
+            "ports" => home.ports(
+                afield_linux::Pid::new(pid),
+                afield_link::ports::PortReport::Refused(vec![0, u16::MAX]),
+            ),
             "released" => home.released(1),
             "maps" => home.maps(afield_linux::Pid::new(pid), 1),
             "check_program" => home.check_program(afield_linux::Pid::new(pid), 1, 1),

@@ -7,6 +7,7 @@ mod clock_skew;
 mod denials;
 pub(crate) mod event_log;
 mod explain;
+mod ports;
 pub(crate) mod refusals;
 mod starvation;
 pub(crate) mod transfers;

@@ -1,0 +1,39 @@
+//! The ports that join a contained job's loopback to home's.
+
+use afield_e2e::{Arena, Mode, modes, require, script};
+
+use crate::common::restricted;
+
+/// Runs a function of `ports.py`.
+fn scenario(mode: Mode, function: &str) {
+    require(&["python3"]);
+    let mut arena = Arena::with_node(mode);
+    arena.write("ports.py", script!("contain/ports.py"));
+
+    let node = arena.node_pid().map_or("embedded", |_| "node");
+    let bin = arena.bin().display();
+    arena.prepare(&format!(
+        "PATH={bin}:$PATH python3 -SB ports.py {function} {node}"
+    ));
+    arena.expect_clean();
+}
+
+modes! {
+    those_of_the_file_follow_the_server: |mode| scenario(mode, "on_demand");
+    each_side_can_have_its_own_number: |mode| scenario(mode, "options");
+    auto_publishes_each_server: |mode| scenario(mode, "automatic");
+    auto_publishes_no_daemon: |mode| scenario(mode, "daemons");
+    a_refusal_names_the_option_once: |mode| scenario(mode, "hint");
+    a_restricted_node_gets_only_named_ports [remote];
+}
+
+fn a_restricted_node_gets_only_named_ports(mode: Mode) {
+    let script = format!(
+        "cat > ports.py <<'END'\n{}\nEND
+        python3 -SB ports.py without_network node
+        grant 'network = true'
+        python3 -SB ports.py with_network node",
+        script!("contain/ports.py")
+    );
+    restricted::check_as(mode, &["python3"], &script);
+}
