@@ -9,7 +9,7 @@ use std::time::Duration;
 use afield_confine::copies::{Cause, Destination, Outcome, copy_requested};
 use afield_confine::grant::Origin;
 use afield_home_sys::{process, signals};
-use afield_link::copies::{CopyReply, CopyRequest, Pattern, Selection};
+use afield_link::copies::{CopyReply, CopyRequest, Part, Pattern, Selection};
 use afield_link::resources::Volume;
 use afield_linux::Pid;
 use afield_proto::place::{NamedNode, Place};
@@ -70,7 +70,10 @@ pub fn copy(
 
 fn data_bytes(reply: &CopyReply) -> u64 {
     match reply {
-        CopyReply::Parts(parts) => parts.iter().map(|part| part.data.len() as u64).sum(),
+        CopyReply::Parts(parts) => parts.iter().fold(0, |sum, part| match part {
+            Part::Data { bytes, .. } => sum + bytes.len() as u64,
+            _ => sum,
+        }),
         CopyReply::Listing(_) => 0,
     }
 }

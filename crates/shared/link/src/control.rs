@@ -17,6 +17,7 @@ use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use crate::outage::{CachedOpens, WaitingCall};
+use crate::ports::PortReport;
 use crate::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
@@ -353,6 +354,9 @@ pub trait Home {
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: Pid, text: String);
+    /// Asks home to tell the user about the ports of the contained job `pid`.
+    #[maybe]
+    fn ports(&self, pid: Pid, report: PortReport);
     /// Asks home to move its guests elsewhere because the node is shutting down. Replies after the attempt,
     /// with the number of guests that remain.
     #[at_most_once]

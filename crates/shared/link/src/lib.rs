@@ -57,6 +57,7 @@ pub mod packets;
 pub mod page_cache;
 pub mod piggyback;
 pub mod platform;
+pub mod ports;
 pub mod post_op;
 pub mod preamble;
 pub mod prefetch;

@@ -5,8 +5,9 @@ refuses 'remove --fallback' job --fallback --node-volume other true
 
 # As cargo's runner, afield gets a program that home has built.
 mkdir -p build; applies --fallback
-cp /bin/echo build; says '^built' job --fallback build/echo built
+cp /bin/echo build
 ignored 'because of --fallback, since home has its own files in `build`' --fallback
+says '^built' job --fallback build/echo built
 rm build/echo
 
 kill $node; wait $node

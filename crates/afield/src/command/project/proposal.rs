@@ -123,6 +123,7 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         &list(OWN, &own),
         &omitted_own,
         PORTS,
+        crate::config::ports::AUTO_OFFER,
     ]
     .concat())
 }
