@@ -66,6 +66,11 @@ pub enum Command {
     Init(Init),
     /// List processes on nodes
     Ps(Ps),
+    /// End all jobs and daemons in a container
+    Stop {
+        /// One of its jobs, from `afield ps` [default: the containers of the current project]
+        pid: Option<Pid>,
+    },
     /// Move a running process to a node, or home
     Move(Move),
     /// Save a running process to a file
@@ -688,7 +693,7 @@ mod tests {
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
             // The top-level help needs a line for each command.
-            let most = if page.is_empty() { 56 } else { 24 };
+            let most = if page.is_empty() { 58 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
             assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         }

@@ -240,6 +240,10 @@ impl Node for StubPeer {
         answer.send(&Ok(CacheUsage::default())).map_err(|_| ())
     }
 
+    fn members(&self, answer: Answer<Vec<(Pid, afield_link::contain::JobMembers)>>) -> Result<(), ()> {
+        answer.send(&Vec::new()).map_err(drop)
+    }
+
     fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), ()> {
         answer.send(&Vec::new()).map_err(|_| ())
     }

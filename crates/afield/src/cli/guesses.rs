@@ -13,7 +13,7 @@ const GUESSES: [(&[&str], &str); 24] = [
     (&["list", "ls", "jobs", "status"], "afield ps"),
     (&["exec", "submit", "start"], "afield run COMMAND"),
     (&["spread"], "afield run --spread COMMAND"),
-    (&["kill", "stop", "cancel"], "kill PID"),
+    (&["kill", "cancel"], "kill PID"),
     (&["add", "connect", "join"], "afield node add"),
     (&["remove", "rm", "node rm", "node delete"], "afield node remove"),
     (&["serve", "lend", "node start", "node listen"], "afield node"),

@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Run and watch programs",
         &[
-            "run", "ps", "top", "explain", "log", "queue", "changes", "recover",
+            "run", "ps", "top", "stop", "explain", "log", "queue", "changes", "recover",
         ],
     ),
     (

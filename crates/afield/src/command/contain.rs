@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use afield_link::contain::Containment;
+use afield_link::contain::{Containment, Project};
 use afield_view::View;
 
 use crate::cli::ContainArguments;
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
+
+/// Makes each contained job join the container of this directory, so that the tests of contained jobs can run in a shared one.
+const TEST_PROJECT_VARIABLE: &str = "AFIELD_TEST_PROJECT";
 
 /// Checks the ports. A project's file may have supplied any of the options.
 pub fn check(arguments: &ContainArguments) -> Result<(), Failure> {
@@ -50,8 +53,16 @@ pub fn settings(
     view.exclusive
         .take_if(|_| view.audit.is_none() && view.devices.is_empty());
 
+    // A daemon would resolve the paths of a job with its own `/tmp` in another one.
+    let directory = arguments.project.clone().map(Into::into);
+    let directory = directory.or_else(|| std::env::var_os(TEST_PROJECT_VARIABLE));
+    let project = directory
+        .filter(|_| private_tmp.is_none())
+        .map(|directory| Project { directory, digest: 0 });
+
     let distinct = |ports: &[u16]| BTreeSet::from_iter(ports).into_iter().copied().collect();
     Ok(Some(Containment {
+        project,
         published_ports: distinct(&arguments.publish),
         home_ports: distinct(&arguments.home_port),
         private_tmp,

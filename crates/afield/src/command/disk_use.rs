@@ -69,6 +69,7 @@ fn on_node(name: &str, stored: &Stored) -> Vec<Row> {
         ("cache", "cache of your files", stored.cache, format!("afield node clear {name}")),
         ("copies", "copies of temporary files", stored.copies, format!("afield node clear {name}")),
         ("temporary", "running jobs' temporary files", stored.temporary, "end the jobs (see `afield ps`)".to_owned()),
+        ("projects", "projects' temporary files", stored.projects, format!("afield stop, then afield node clear {name}")),
         ("volumes", "volumes", stored.volumes, format!("afield node volumes {name} --remove DIR")),
         ("undelivered", "undelivered writes", stored.undelivered, format!("afield recover --on {name}")),
         ("program", "afield and its logs", stored.program, format!("afield node remove --purge {name}")),

@@ -53,6 +53,7 @@ mod setup;
 mod shortcuts;
 mod stale_reads;
 mod step;
+mod stop;
 mod storage;
 mod summary;
 mod syscalls;
@@ -209,6 +210,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Init(choice) => project::init(&choice, &Settings::load(&options)?).map(|()| 0),
         Command::Ps(ps) if ps.links => links::links(&Settings::load(&options)?, ps.json),
         Command::Ps(ps) => ps::ps(&Settings::load(&options)?, ps.json),
+        Command::Stop { pid } => stop::stop(&Settings::load(&options)?, pid),
         Command::Checkpoint(choice) => checkpoint::checkpoint(&choice, &options),
         Command::Restore(choice) => {
             options.on = Some(choice.on.clone());

@@ -65,8 +65,12 @@ fn clear_one(settings: &Settings, node: &NamedNode, options: &Options) -> Result
         0 => String::new(),
         size => format!(", and {} of copies of temporary files", bytes(size)),
     };
+    let projects = match freed.projects {
+        0 => String::new(),
+        size => format!(", and {} of projects' temporary files", bytes(size)),
+    };
     output(&format!(
-        "cleared {} from the cache of node {}{copies}\n",
+        "cleared {} from the cache of node {}{copies}{projects}\n",
         bytes(freed.cache),
         node.name
     ))

@@ -1,6 +1,7 @@
 //! The `afield ps` command.
 
 use std::io::IsTerminal;
+use std::path::Path;
 
 use afield_link::undelivered::{Detached, Job};
 use afield_proto::agents;
@@ -18,7 +19,7 @@ use crate::failure::Failure;
 
 /// Lists the processes that run on nodes.
 pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
-    let mut processes = agents::processes(&settings.runtime())?;
+    let mut processes = agents::processes_with_members(&settings.runtime())?;
     processes.extend(recover::orphans(settings));
     // The line above has reported any error.
     let sessions = Store::new(&settings.store()).orphans().unwrap_or_default();
@@ -88,10 +89,40 @@ fn trips(process: &Process) -> u64 {
 
 /// Returns what precedes the command of a contained job, or of a process during a long transfer.
 pub(super) fn labels(process: &Process) -> String {
-    let way = process.is_contained.then(|| "[contained] ".to_owned());
+    let way = match &process.container {
+        Some(container) => {
+            let name = Path::new(&container.directory)
+                .file_name()
+                .unwrap_or(&container.directory);
+            Some(format!("[contained in {}] ", name.display()))
+        }
+        None => process.is_contained.then(|| "[contained] ".to_owned()),
+    };
     way.into_iter()
         .chain(process.transfer.as_ref().map(|transfer| format!("[{transfer}] ")))
         .collect()
+}
+
+/// Describes the processes of a contained job in at most `lines_max` lines, which belong below its command. Servers are omitted last.
+pub(super) fn member_lines(process: &Process, lines_max: usize) -> Vec<String> {
+    let Some(members) = &process.members else {
+        return Vec::new();
+    };
+    let mut shown = Vec::from_iter(&members.listed);
+    let total = shown.len() + members.omitted as usize;
+    if total > lines_max {
+        shown.sort_by_key(|member| member.ports.is_empty());
+        shown.truncate(lines_max - 1);
+    }
+
+    let mut lines = Vec::from_iter(shown.iter().map(|member| {
+        let ports = member.ports.iter().map(|port| format!("[port {port}] "));
+        format!("- {} {}{}", member.pid, String::from_iter(ports), member.command)
+    }));
+    if total > shown.len() {
+        lines.push(format!("- and {} more", total - shown.len()));
+    }
+    lines
 }
 
 fn by_cause(trips: &[Count; 4]) -> serde_json::Value {
@@ -112,6 +143,12 @@ fn object(process: &Process, wait: Option<&str>) -> serde_json::Value {
         "waits": wait,
         "round_trips": by_cause(&process.trips),
         "contained": process.is_contained,
+        "container": process.container.as_ref().map(|container| json!({
+            "id": format!("{:016x}", container.id),
+            "project": container.directory.to_string_lossy(),
+        })),
+        "processes": process.members.as_ref().map(|members| &members.listed),
+        "omitted_processes": process.members.as_ref().map(|members| members.omitted),
         "started_ms": process.started_ms,
         "transfer": process.transfer.as_ref().map(|transfer| json!({
             "direction": if transfer.is_upload { "to_node" } else { "from_node" },
@@ -155,6 +192,9 @@ fn table(processes: &[Process], columns: Option<usize>) -> String {
             &clock(since(process.started_ms)),
             &(labels(process) + &process.command),
         ]);
+        for member in member_lines(process, usize::MAX) {
+            line(["", "", "", "", "", &member]);
+        }
     }
     text
 }
@@ -177,6 +217,8 @@ mod tests {
             started_ms: u64::MAX,
             transfer: None,
             is_contained: false,
+            container: None,
+            members: None,
         };
         let text = table(std::slice::from_ref(&process), None);
         assert_eq!(

@@ -212,6 +212,8 @@ pub fn orphans(settings: &Settings) -> Vec<Process> {
             started_ms: job.started_ms,
             transfer: None,
             is_contained: false,
+            container: None,
+            members: None,
         }));
     }
     all

@@ -30,6 +30,10 @@ const APPROVALS: &str = "approved_projects";
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Project {
+    #[serde(rename = "contain")]
+    pub container: Contain,
+    /// Whether that is any container.
+    #[serde(skip)]
     pub contain: bool,
     pub volumes: Vec<Spanned<PathBuf>>,
     pub own: Vec<Spanned<PathBuf>>,
@@ -37,8 +41,31 @@ pub struct Project {
     pub home_ports: Vec<Spanned<NonZeroU16>>,
 }
 
+/// Which container a job gets.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Contain {
+    #[default]
+    No,
+    /// One of its own.
+    Job,
+    /// The one that the project's jobs share.
+    Project,
+}
+
+impl<'de> Deserialize<'de> for Contain {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match toml::Value::deserialize(deserializer)? {
+            toml::Value::Boolean(false) => Ok(Self::No),
+            toml::Value::Boolean(true) => Ok(Self::Job),
+            toml::Value::String(word) if word == "project" => Ok(Self::Project),
+            _ => Err(serde::de::Error::custom("expected true, false or \"project\"")),
+        }
+    }
+}
+
 impl Project {
-    fn validate(self) -> Result<Self, Invalid> {
+    fn validate(mut self) -> Result<Self, Invalid> {
+        self.contain = self.container != Contain::No;
         for (index, entry) in self.volumes.iter().enumerate() {
             let path = entry.get_ref();
             let overlaps = |other: &Spanned<PathBuf>| {
@@ -75,7 +102,7 @@ impl Project {
             .or(self.home_ports.first())
             .filter(|_| !self.contain)
         {
-            return Err((port.span(), "only with `contain = true`".to_owned()));
+            return Err((port.span(), "only with `contain`".to_owned()));
         }
         if let Some(port) = self.home_ports.iter().find(|port| self.publish.contains(port)) {
             return Err((port.span(), format!("{} is also in `publish`", port.get_ref())));
@@ -211,6 +238,7 @@ mod tests {
             ("volumes = ['a/b', './a']", "1: `volumes`: `./a` overlaps"),
             ("own = ['']", "1: `own`: `` must be"),
             ("own = [“a”]", "1: the line contains a typographic"),
+            ("contain = 'job'", "1: `contain`: expected true, false or"),
             ("publish = [80]", "1: `publish`: only with"),
             ("publish = [0]", "1: `publish`: invalid value"),
             (

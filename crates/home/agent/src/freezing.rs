@@ -91,7 +91,9 @@ impl Cluster for Migrator {
                         pid: deputy.pid,
                         job: deputy.job,
                         node: session.link.name().to_owned(),
-                        is_running: deputy.state() == State::Running,
+                        // The work of a project's daemon counts as that of the job that waits for it.
+                        is_running: deputy.state() == State::Running
+                            && (deputy.pid == deputy.job || deputy.job_record.project.get().is_none()),
                     }),
             );
         }

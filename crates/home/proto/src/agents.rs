@@ -100,6 +100,13 @@ pub fn processes(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     Ok(processes)
 }
 
+/// Like [`processes`], but also asks the nodes for the processes of contained jobs.
+pub fn processes_with_members(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
+    let mut processes = collect(runtime, client::ps_with_members)?;
+    processes.sort_by_key(|process| process.pid);
+    Ok(processes)
+}
+
 /// Asks all of the user's afield daemons at home for the state of their nodes. The result lists the nodes in
 /// `known` first, followed by any others in use.
 ///

@@ -75,10 +75,19 @@ pub enum Stopped {
 
 /// Lists the processes running on nodes, sorted by pid. The list is empty if the agent is not running.
 pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
+    list(runtime, &Request::Ps)
+}
+
+/// Like [`ps`], but also asks the nodes for the processes of contained jobs.
+pub fn ps_with_members(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
+    list(runtime, &Request::PsWithMembers)
+}
+
+fn list(runtime: &RuntimeDir, request: &Request) -> Result<Vec<Process>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
     };
-    match conversation.ask(&Request::Ps)? {
+    match conversation.ask(request)? {
         Answer::Processes(mut processes) => {
             // The agent of restored processes may be in their pid namespace.
             let agent = afield_home_sys::process::peer_of(conversation.socket.as_fd());

@@ -37,6 +37,19 @@ pub struct Process {
     pub transfer: Option<Transfer>,
     /// Whether this stands for all processes of a job with `--contain`.
     pub is_contained: bool,
+    /// Set if that job shares its container with its project's other jobs.
+    pub container: Option<Container>,
+    /// Those processes, if they were asked for and the node has answered.
+    pub members: Option<afield_link::contain::JobMembers>,
+}
+
+/// The container of a project on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Container {
+    /// The project's directory.
+    pub directory: std::ffi::OsString,
+    /// Tells it from the other containers that are running.
+    pub id: u64,
 }
 
 /// The progress of a job's long transfer between home and a node.

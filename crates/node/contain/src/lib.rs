@@ -11,6 +11,8 @@
 //! The job's *init* has no seccomp filter. It sets up the namespaces, reaps and signals the other members, and answers those of their
 //! calls that need the relay. Members use home's files and inherited descriptors directly, through the FUSE server.
 //!
+//! The jobs of a project can share all but their mounts, in one [`container`].
+//!
 //! Both processes are forks of the session that never execute a program, so their memory must never reach home. This crate never
 //! uses the link.
 //!
@@ -38,6 +40,7 @@
 //! | An `inotify` descriptor | It is a socket, and each `read` returns one event. |
 //! | `postmaster.pid`, `.s.PGSQL.N.lock`, `mysqld.sock.lock` or `.XN-lock` among home's files | `EPERM`, with a message |
 
+pub mod container;
 mod init;
 mod messages;
 mod relay;
@@ -49,7 +52,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-use afield_guests::contained::Channel;
+use afield_guests::contained::{Channel, ToInit};
 use afield_link::contain::Containment;
 use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone};
@@ -57,9 +60,18 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 
 pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, temporary_directory};
 pub use relay::Relay;
+pub use services::notify_socket;
+
+use crate::container::Entry;
 
 /// The status of a job that afield itself has ended.
 const OWN_FAILURE: i32 = 125;
+
+/// The namespaces of a container.
+const NAMESPACES: i32 =
+    libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
+const NAMESPACES_STEP: &str =
+    "creating the namespaces for --contain (see the limits in /proc/sys/user there)";
 
 /// The settings of a job that is about to start.
 #[derive(Debug)]
@@ -93,15 +105,29 @@ pub fn start(settings: &Settings, session: OwnedFd, program: &dyn Program) -> Re
     sys::use_one_arena();
     let (channel, theirs) = Channel::pair().step("socketpair")?;
 
-    let namespaces =
-        libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
-    let init = clone::fork_with((namespaces | libc::CLONE_UNTRACED) as u64, libc::SIGCHLD, None)
-        .step("creating the namespaces for --contain (see the limits in /proc/sys/user there)")?;
-    if init == Pid::NONE {
-        init::run(settings, session, theirs, program);
+    let session = Channel::from(session);
+    let entry = settings.containment.project.as_ref().map(|_| {
+        let (_, received): (ToInit, _) = session.receive_with().step("receiving the ticket")?;
+        Entry::receive(
+            received
+                .descriptor
+                .ok_or(Errno::EMFILE)
+                .step("receiving the ticket")?,
+        )
+    });
+    let entry = entry.transpose()?;
+
+    let fork =
+        |namespaces: i32| clone::fork_with((namespaces | libc::CLONE_UNTRACED) as u64, libc::SIGCHLD, None);
+    let init = match &entry {
+        Some(entry) => entry.fork(|| fork(libc::CLONE_NEWNS)),
+        None => fork(NAMESPACES),
+    };
+    if init.step(NAMESPACES_STEP)? == Pid::NONE {
+        init::run(settings, session, theirs, entry, program);
     }
 
-    drop((session, theirs));
+    drop((session, theirs, entry));
     Relay::new(settings, channel)
 }
 

@@ -5,6 +5,8 @@
 //! # References
 //! X Window System Protocol, "Connection Setup"; Xau(3)
 
+use afield_link::contain::{Containment, NOTIFY_SOCKET};
+use afield_linux::Pid;
 use rustix::net::SocketAddrUnix;
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +79,14 @@ pub(crate) fn find_cookie(mut file: &[u8], host: &[u8], display: &[u8]) -> Optio
         {
             return data.try_into().ok();
         }
+    }
+}
+
+/// Returns the value of `NOTIFY_SOCKET` in job `pid`, which must differ from those of the other jobs in its container.
+pub fn notify_socket(containment: &Containment, pid: Pid) -> String {
+    match containment.project {
+        Some(_) => format!("{NOTIFY_SOCKET}-{pid}"),
+        None => NOTIFY_SOCKET.to_owned(),
     }
 }
 

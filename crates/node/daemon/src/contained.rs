@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use afield_context::threads;
 use afield_fuse_server::FuseServer;
-use afield_fuse_server::drain_requests;
+use afield_fuse_server::{drain_requests, mapped};
 use afield_guests::contained::{Channel, FromInit, Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_intercept::SupervisorState;
 use afield_intercept::members::MemberCalls;
+use afield_link::deferred::Scope;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
 use afield_linux::{Errno, Pid};
@@ -26,15 +27,19 @@ use tracing::debug;
 
 use crate::admission::Limits;
 use crate::autogroups;
+use crate::containers::Membership;
 
 /// How often a job's processes are counted.
 const LIMIT_INTERVAL: Duration = Duration::from_millis(200);
 const RESTART_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Returns the channel to a new job's init, and its other end.
-pub(crate) fn channel() -> io::Result<(Channel<ToInit, FromInit>, OwnedFd)> {
+/// Returns the channel to a new job's init, and its other end. A job that joins a container finds its `ticket` there.
+pub(crate) fn channel(ticket: Option<&OwnedFd>) -> io::Result<(Channel<ToInit, FromInit>, OwnedFd)> {
     let (ours, theirs) = Channel::pair()?;
     rustix::net::sockopt::set_socket_passcred(&ours, true)?;
+    if let Some(ticket) = ticket {
+        ours.send_with(&ToInit::Join, ticket)?;
+    }
     Ok((ours, theirs))
 }
 
@@ -43,6 +48,8 @@ struct Monitor {
     files: Arc<FuseServer>,
     job: Arc<Job>,
     relay: Pid,
+    /// Set while the job has members in a project's container.
+    membership: Option<Membership>,
     listener: Arc<Listener>,
     /// The handles of the job's inherited descriptors.
     inherited: HashSet<u64>,
@@ -57,7 +64,7 @@ pub(crate) fn start(
     supervisor: &Arc<SupervisorState>,
     files: &Arc<FuseServer>,
     (spawn, inherited): (&Spawn, HashSet<u64>),
-    channel: Channel<ToInit, FromInit>,
+    (channel, joined): (Channel<ToInit, FromInit>, Option<(Membership, OwnedFd)>),
     (limits, quota): (&Limits, &Quota),
 ) -> io::Result<()> {
     let mut memory_mounts = Vec::new();
@@ -81,7 +88,13 @@ pub(crate) fn start(
             mounts.contains(&mount.id.into()),
         )
     });
-    let job = Arc::new(Job::new(init, channel, points.collect(), memory_mounts)?);
+    let (membership, ticket) = joined.unzip();
+    let job = Arc::new(Job::new(
+        (init, ticket),
+        channel,
+        points.collect(),
+        memory_mounts,
+    )?);
 
     let number = supervisor
         .descriptors
@@ -95,6 +108,7 @@ pub(crate) fn start(
         files: Arc::clone(files),
         job: Arc::clone(&job),
         relay: spawn.pid,
+        membership,
         listener: Arc::clone(&listener),
         inherited,
         mounts,
@@ -170,8 +184,8 @@ impl Monitor {
                 )
             })? > 0
             {
-                let (message, _descriptor) = self.job.channel.receive_with()?;
-                self.handle(message)?;
+                let (message, received) = self.job.channel.receive_with()?;
+                self.handle(message, received.descriptor)?;
             }
             if interval.is_some() && checked.elapsed() >= LIMIT_INTERVAL {
                 self.apply_limits()?;
@@ -180,7 +194,7 @@ impl Monitor {
         }
     }
 
-    fn handle(&mut self, message: FromInit) -> io::Result<()> {
+    fn handle(&mut self, message: FromInit, descriptor: Option<OwnedFd>) -> io::Result<()> {
         let relay = self.relay;
         match message {
             FromInit::MemoryMount(_) | FromInit::Ready => Err(Errno::EPROTO.into()),
@@ -201,6 +215,10 @@ impl Monitor {
                     .home
                     .keep_stderr(relay)
                     .map_err(io::Error::other)
+            }
+            FromInit::Leave => {
+                let is_last = self.membership.take().is_some_and(Membership::leave);
+                Channel::<bool, ()>::from(descriptor.ok_or(Errno::EMFILE)?).send(&is_last)
             }
             FromInit::Held => {
                 self.job.confirm_hold();
@@ -240,6 +258,14 @@ impl Monitor {
     fn finish(&mut self, outcome: JobEnd, heir: Option<Pid>) -> io::Result<()> {
         let relay = self.relay;
         let proxies = &self.supervisor.proxies;
+        if self.job.is_shared() {
+            // Another job's daemon may have stored this one's results in a mapping. Its other writes precede the exit anyway.
+            if self.supervisor.tree.has_mappings() {
+                mapped::flush(&self.files, Some(relay));
+            }
+            heir.inspect(|heir| self.stop_holding(*heir));
+        }
+
         if let Some(heir) = heir {
             if !in_tracer(&self.supervisor, move |tracer| {
                 tracer.relays.transfer(relay, heir)
@@ -258,6 +284,15 @@ impl Monitor {
             }
         }
         in_tracer(&self.supervisor, move |tracer| tracer.end_relay(relay, outcome))
+    }
+
+    /// Ends the effect of `--own` for the daemons of a job. The user's promise has ended with that job, and they may stay for hours.
+    fn stop_holding(&self, heir: Pid) {
+        if let Some(process) = self.supervisor.context.guests.lock().process_mut(heir)
+            && process.deferral.1 == Scope::Delegation
+        {
+            process.deferral.1 = Scope::Nothing;
+        }
     }
 
     fn apply_limits(&mut self) -> io::Result<()> {

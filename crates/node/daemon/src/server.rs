@@ -493,6 +493,14 @@ impl Node for Server {
         Ok(())
     }
 
+    fn members(
+        &self,
+        answer: Answer<Vec<(Pid, afield_link::contain::JobMembers)>>,
+    ) -> Result<(), SessionError> {
+        let context = Arc::clone(&self.supervisor.context);
+        self.reply_from_thread(answer, move || crate::member_list::list(&context.guests))
+    }
+
     fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), SessionError> {
         let _ = self.loads.send(LoadQuery::Uses(answer));
         Ok(())

@@ -25,6 +25,7 @@ use afield_trace::{Order, died};
 use tracing::debug;
 
 use crate::admission::{self, Limits, Quota, QuotaPermit};
+use crate::containers::Containers;
 use crate::keeper::Keeper;
 use crate::loan::{LoanError, LoanState};
 use crate::sandbox::{Sandbox, SandboxError};
@@ -104,6 +105,7 @@ pub struct Spawner {
     quota: Quota,
     loan: LoanState,
     sandbox: Sandbox,
+    containers: Containers,
     /// The result of mounting the sandbox's file systems.
     ready: Result<(), SandboxError>,
 }
@@ -128,6 +130,7 @@ impl Spawner {
             quota,
             loan,
             sandbox: new_sandbox,
+            containers: Containers::default(),
             ready,
         }
     }
@@ -426,7 +429,13 @@ impl Spawner {
         }
         self.pin(spawn, tid)?;
         self.note_inherited(spawn);
-        let contained = spawn.containment.as_ref().map(|_| crate::contained::channel());
+        let joined = self.containers.join(&self.sandbox, spawn);
+        let joined = joined.map_err(step("joining the project's container"))?;
+        let ticket = joined.as_ref().map(|(_, ticket)| ticket);
+        let contained = spawn
+            .containment
+            .as_ref()
+            .map(|_| crate::contained::channel(ticket));
         let (contained, for_init) = contained.transpose().map_err(step("socketpair"))?.unzip();
         match for_init.as_ref().or(channel) {
             Some(channel) => sockets::send_with(&ours, b"s", channel.as_fd()),
@@ -457,7 +466,7 @@ impl Spawner {
                         &self.supervisor,
                         &self.files,
                         job,
-                        channel,
+                        (channel, joined),
                         (&self.limits, &self.quota),
                     )
                     .map_err(step("starting the contained job"))?;

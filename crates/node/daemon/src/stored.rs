@@ -64,6 +64,12 @@ impl HomeFiles {
         for storage in self.storages() {
             let failed = at(&storage.0);
             stored.copies += storage.measure_copies().map_err(&failed)?.bytes;
+            let projects = if clears {
+                storage.clear_caches()
+            } else {
+                storage.measure_caches()
+            };
+            stored.projects += projects.map_err(&failed)?.bytes;
             match clears {
                 true => storage.clear().map_err(failed)?,
                 false => stored.temporary += storage.measure_jobs().map_err(failed)?.bytes,

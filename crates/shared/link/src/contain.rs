@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use afield_linux::Pid;
 use serde::{Deserialize, Serialize};
 
 /// Size of the kernel's `struct termios2`.
@@ -19,6 +20,8 @@ pub const DESCRIPTION_PATH: &str = "/.afield/job";
 /// The settings of one contained job, in which the jobs of a session may differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Containment {
+    /// Set if the job shares its container with the project's other jobs.
+    pub project: Option<Project>,
     /// The job's loopback ports that are reachable on home's loopback.
     pub published_ports: Vec<u16>,
     /// Home's loopback ports that are reachable on the job's loopback.
@@ -41,6 +44,35 @@ pub struct Containment {
     pub notify_socket: Option<Vec<u8>>,
     /// The job's node and options, for an `afield run` inside it. The node does not interpret this.
     pub description: Vec<u8>,
+}
+
+/// The project whose container a job joins.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    /// Its directory at home.
+    pub directory: OsString,
+    /// A digest of that, of the job's user and groups, and of all that it may see and use. The jobs of a session with the same digest
+    /// share a container, and successive containers a `TMPDIR`. The agent sets it.
+    pub digest: u128,
+}
+
+/// The processes of a contained job.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobMembers {
+    pub listed: Vec<JobMember>,
+    /// The number of those for which the list has no room.
+    pub omitted: u32,
+}
+
+/// One process of a contained job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobMember {
+    /// Its pid in the container, which means nothing at home.
+    pub pid: Pid,
+    /// The start of its arguments, joined by spaces.
+    pub command: String,
+    /// The TCP ports on which it listens.
+    pub ports: Vec<u16>,
 }
 
 /// The state of home's terminal when the job starts.

@@ -12,6 +12,7 @@ use afield_rpc::stages::ServerTimings;
 use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
+use crate::contain::JobMembers;
 use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
@@ -24,7 +25,7 @@ use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 21)]
+#[interface(name = "afield.node", version = 22)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -91,6 +92,10 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUsage>;
+    /// Lists the processes of each contained job, after the pid of its guest.
+    #[at_least_once(timeout = "2s")]
+    #[later]
+    fn members(&self) -> Vec<(Pid, JobMembers)>;
     /// Finds the guests that share memory with any of `pids`, directly or through other guests. The result
     /// also includes each of `pids` that is a guest on this node.
     #[at_least_once(timeout = "5s")]

@@ -70,6 +70,8 @@ pub struct Stored {
     pub copies: u64,
     /// The temporary files of those that are running.
     pub temporary: u64,
+    /// The `TMPDIR`s that outlast the containers of projects.
+    pub projects: u64,
     pub volumes: u64,
     pub undelivered: u64,
     /// The copies of afield that logins have installed, with their state.

@@ -26,7 +26,7 @@ use afield_text::{printable, shell_word};
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
 use crate::command::{absolute, nested, view};
-use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
+use crate::config::project::{self, Approval, CACHES, Contain, Project, ProjectFile};
 use crate::config::{Options, Settings, Source};
 use crate::failure::Failure;
 
@@ -246,6 +246,7 @@ impl Merger<'_> {
 
     fn add_containment(&mut self, project: &Project) -> Result<(), Failure> {
         self.run.contain.contain |= project.contain;
+        self.run.contain.project = (project.container == Contain::Project).then(|| self.file.root.clone());
         if project.publish.is_empty() && project.home_ports.is_empty() {
             return Ok(());
         }

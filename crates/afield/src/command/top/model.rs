@@ -186,7 +186,9 @@ impl Model {
         let filter = self.filter.to_lowercase();
         let fits = |row: &&Row| {
             let has = |text: &str| text.to_lowercase().contains(&filter);
-            has(&row.process.machine) || has(&row.process.command)
+            has(&row.process.machine)
+                || has(&row.process.command)
+                || row.process.members.iter().any(|it| has(it))
         };
         let mut rows: Vec<Row> = self.rows.iter().filter(fits).cloned().collect();
         let most =

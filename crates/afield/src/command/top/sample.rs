@@ -22,6 +22,9 @@ use crate::command::nodes::{relative_speed, state_of};
 /// Maximum time that one sample waits for the nodes to report their state.
 const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// A build with many processes must not push the other jobs off the screen.
+const MEMBER_LINES_MAX: usize = 8;
+
 /// The state of all machines and jobs at one time.
 #[derive(Debug)]
 pub struct Sample {
@@ -70,6 +73,8 @@ pub struct Process {
     pub trips: Option<u64>,
     /// The label of a long transfer, or empty.
     pub transfer: String,
+    /// The lines that describe the processes of a contained job.
+    pub members: Vec<String>,
     pub age: Duration,
     pub command: String,
 }
@@ -122,11 +127,12 @@ impl Sampler {
             .flat_map(|node| &node.uses)
             .map(|used| (used.pid, used))
             .collect();
-        let guests = agents::processes(&self.runtime)?
+        let guests = agents::processes_with_members(&self.runtime)?
             .into_iter()
             .map(|guest| Process {
                 pid: guest.pid,
                 transfer: crate::command::ps::labels(&guest),
+                members: crate::command::ps::member_lines(&guest, MEMBER_LINES_MAX),
                 parent: afield_supervisor::parent(guest.pid).unwrap_or(Pid::NONE),
                 machine: guest.node,
                 condition: match guest.state {
@@ -248,6 +254,7 @@ fn home_process(pid: Pid) -> Option<Process> {
         memory: Some(field(24)? * rustix::param::page_size() as u64),
         trips: None,
         transfer: String::new(),
+        members: Vec::new(),
         age: uptime.saturating_sub(time(field(22)?)),
         command,
     })

@@ -39,6 +39,7 @@ fn sample(second: u64, began: Instant) -> Sample {
         machine: machine.to_owned(),
         condition: None,
         transfer: String::new(),
+        members: Vec::new(),
         cpu: Some(Duration::from_millis(second * percent * 10)),
         memory: Some((percent + 2) << 20),
         trips: (machine != "home").then_some(second * 50),
@@ -96,6 +97,19 @@ fn text(buffer: &Buffer) -> String {
     let rows = buffer.content.chunks(buffer.area.width.into());
     let lines = rows.map(|row| row.iter().map(|cell| cell.symbol()).collect::<String>());
     lines.map(|line| line.trim_end().to_owned() + "\n").collect()
+}
+
+#[test]
+fn the_processes_of_a_contained_job_follow_it() {
+    let (mut model, mut sample) = (Model::default(), sample(1, Instant::now()));
+    sample.processes[3].members = vec!["- 7 [port 5173] vite".to_owned(), "- 8 esbuild\x07".to_owned()];
+    model.update(sample);
+    model.filter = "vite".to_owned();
+
+    let shown = text(&render(&mut model, (120, 40), FULL));
+    let lines = Vec::from_iter(shown.lines().skip_while(|line| !line.contains("cc1")));
+    assert!(lines[1].contains("- 7 [port 5173] vite"), "{shown}");
+    assert!(lines[2].contains("- 8 esbuild?"), "{shown}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use afield_text::{counted, printable};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
-use ratatui::text::{Line, Span};
+use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Clear, Paragraph, Row as TableRow, Table, TableState, Wrap};
 
 use super::machines;
@@ -138,7 +138,15 @@ fn draw_processes(frame: &mut Frame<'_>, model: &mut Model, area: Rect) {
     let selected = rows
         .iter()
         .position(|row| Some(row.process.pid) == model.selected);
-    let scroll_max = (rows.len() + 3).saturating_sub(area.height.into());
+    // The last rows that fit below the frame and the heading.
+    let heights = rows.iter().rev().scan(3_usize, |lines, row| {
+        *lines += 1 + row.process.members.len();
+        Some(*lines)
+    });
+    let scroll_max = rows.len()
+        - heights
+            .take_while(|lines| *lines <= usize::from(area.height))
+            .count();
     let mut state = TableState::new()
         .with_offset(model.scroll.min(scroll_max))
         .with_selected(selected);
@@ -161,7 +169,14 @@ fn process_row(model: &Model, row: &Row) -> TableRow<'static> {
         .command
         .split_once(' ')
         .map_or("", |(_, arguments)| arguments);
-    TableRow::new([
+    let members = process.members.iter().map(|line| Line::from(printable(line)));
+    let command = Line::from(vec![
+        row.branch.clone().dark_gray(),
+        printable(&process.transfer).magenta(),
+        printable(program_name(&process.command)).bold(),
+        format!(" {}", printable(arguments)).into(),
+    ]);
+    let cells = [
         right(process.pid.to_string()),
         printable(&process.machine)
             .fg(machine.map_or(Color::Reset, machine_colour))
@@ -177,13 +192,11 @@ fn process_row(model: &Model, row: &Row) -> TableRow<'static> {
         ),
         right(number(row.trips, 1000.0, Color::Yellow)),
         right(clock(process.age)),
-        Line::from(vec![
-            row.branch.clone().dark_gray(),
-            printable(&process.transfer).magenta(),
-            printable(program_name(&process.command)).bold(),
-            format!(" {}", printable(arguments)).into(),
-        ]),
-    ])
+    ];
+
+    let command = Text::from_iter(std::iter::once(command).chain(members));
+    let height = command.height() as u16;
+    TableRow::new(cells.map(Text::from).into_iter().chain([command])).height(height)
 }
 
 fn draw_queue(frame: &mut Frame<'_>, model: &Model, area: Rect) {

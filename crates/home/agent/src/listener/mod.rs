@@ -1,6 +1,7 @@
 //! Serves the local clients of the agent. Each connection has a thread until its request is answered or
 //! handed off.
 
+mod projects;
 mod spread;
 
 use std::io;
@@ -188,11 +189,14 @@ impl Listener {
                 child,
                 socket.into(),
             )?),
-            Request::Ps => {
+            request @ (Request::Ps | Request::PsWithMembers) => {
                 let mut processes: Vec<_> = self
                     .sessions()
                     .iter()
-                    .flat_map(|session| session.processes())
+                    .flat_map(|session| match request {
+                        Request::Ps => session.processes(),
+                        _ => session.processes_with_members(),
+                    })
                     .collect();
                 freezing::mark_frozen(&self.migrator.frozen, &mut processes);
                 processes.sort_unstable_by_key(|process| process.pid);
@@ -594,6 +598,16 @@ impl Listener {
                 }
 
                 let job = Job::new(pid, supervisor);
+                match projects::admit(
+                    &job,
+                    &mut request.spawn,
+                    &request.view,
+                    &session,
+                    &self.sessions(),
+                ) {
+                    Ok(notice) => notice.map_or(Ok(()), |text| tell(ToDeputy::Notice(text)))?,
+                    Err(error) => return refuse(format!("cannot read the job's user and groups: {error}")),
+                }
                 job.recovery.record_in(journal);
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.link.welcome().cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.

@@ -46,6 +46,8 @@ pub struct Job {
     reports_stops: AtomicBool,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
     pub(crate) lost_with: OnceLock<String>,
+    /// Set if it shares its container with the project's other jobs.
+    pub(crate) project: OnceLock<afield_link::contain::Project>,
     /// Set if the job can hold the trees that the user names.
     pub(crate) holdings: OnceLock<Holdings>,
     /// Whether it has stopped holding them, because one of its processes has moved home.
@@ -101,6 +103,7 @@ impl Job {
             executes: AtomicBool::new(false),
             reports_stops: AtomicBool::new(false),
             lost_with: OnceLock::new(),
+            project: OnceLock::new(),
             holdings: OnceLock::new(),
             has_returned_trees: AtomicBool::new(false),
             departed: Mutex::default(),

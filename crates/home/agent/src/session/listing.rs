@@ -1,6 +1,10 @@
 //! Describes a session and its guests for `afield ps`.
 
-use afield_proto::reports::{Link, Process, State, Transport};
+use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+use afield_linux::Pid;
+use afield_proto::reports::{Container, Link, Process, State, Transport};
 
 use super::Session;
 
@@ -25,9 +29,35 @@ impl Session {
                     started_ms: entry.started_ms(),
                     transfer: self.reports.transfers().of(entry),
                     is_contained: self.export.view().resources.is_contained,
+                    container: entry.job_record.project.get().map(|project| Container {
+                        directory: project.directory.clone(),
+                        id: BuildHasherDefault::<DefaultHasher>::new().hash_one((
+                            project.digest,
+                            Pid::current(),
+                            self.link.number(),
+                        )),
+                    }),
+                    members: None,
                 })
             })
             .collect()
+    }
+
+    /// Like [`processes`](Self::processes), but also asks the node for the processes of contained jobs.
+    pub fn processes_with_members(&self) -> Vec<Process> {
+        let mut processes = self.processes();
+        if !processes.iter().any(|process| process.is_contained) || !self.outages.contact().is_connected() {
+            return processes;
+        }
+
+        let listed = self.link.node().members();
+        let listed = listed
+            .inspect_err(|error| tracing::debug!("{}: listing contained jobs: {error}", self.link.name()));
+        let mut members: HashMap<_, _> = listed.into_iter().flatten().collect();
+        for process in &mut processes {
+            process.members = members.remove(&process.pid);
+        }
+        processes
     }
 
     /// Returns the state and traffic statistics of this session, for `afield ps --links`.

@@ -153,6 +153,7 @@ impl Asked for RecordedCalls {
         storage(afield_link::resources::StorageRequest, Answer<Result<afield_link::resources::Stored, String>>);
         cache(Answer<Result<afield_link::control::CacheUsage, String>>);
         uses(Answer<Vec<GuestUsage>>);
+        members(Answer<Vec<(Pid, afield_link::contain::JobMembers)>>);
         shared(Pid, Vec<Pid>, Answer<Result<SharedDescriptors, Refusal>>);
         read_mappings(Vec<Pid>, Answer<Vec<ReadMapping>>);
         mapped_files(afield_abi::mapped_files::MappedFiles);

@@ -16,7 +16,7 @@ pub use self::requests::{Answer, Holdings, Recovery, Remedies, Request, RunReque
 pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage, ToSupervisor};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 45;
+pub const PROTOCOL: u32 = 46;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -131,6 +131,8 @@ pub enum Request {
     Volumes(NamedNode, afield_link::resources::VolumeRequest),
     /// Fetch the writes that a connected node has kept. Answered by [`Answer::Leftovers`].
     Recover(NamedNode, Recovery),
+    /// Like [`Ps`](Self::Ps), but also asks the nodes for the processes of contained jobs.
+    PsWithMembers,
 }
 
 /// Which undelivered writes to fetch from a node.

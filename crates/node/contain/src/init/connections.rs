@@ -2,13 +2,16 @@
 //!
 //! Home connects first, so that the member gets the real error. Init then listens at the same address in the job's network, connects
 //! the member's socket to it, and passes the accepted socket to the relay.
+//!
+//! In a shared container, each job has its own ports of `--home-port`, and several may name the same. Their inits only bind such a port, so
+//! that it refuses the other jobs, and take turns in listening on it for one connection.
 
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
 use afield_guests::contained::addresses;
@@ -23,32 +26,40 @@ use rustix::io::ioctl_fionbio;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 
 use super::calls::{self, EXECUTE, SUCCESS, Verdict};
-use super::{Init, network, services};
+use super::network::{self, Reuse};
+use super::{Init, services};
 use crate::messages::{Address, Outcome, ToRelay};
+use crate::storage::lock_within;
 use crate::{is_readable, sys};
 
 /// How long a `connect` waits for home's result. After that it is in progress, so that the program's timeouts and signals apply.
 const PROMPT_TIME: Duration = Duration::from_secs(1);
 /// More than the longest interval at which TCP repeats a `SYN`.
 const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(70);
+/// The inits of a container lock this file for their turns.
+const NETWORK: &str = "/proc/self/ns/net";
 const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 pub(super) struct Connections {
     home_ports: Vec<u16>,
-    /// The listeners that keep members from binding those ports. Held while a connection is made, so that each listener has only one.
+    /// The sockets that keep members from binding those ports. Held while a connection is made, so that each listener has only one.
     reserved: Mutex<HashMap<SocketAddr, OwnedFd>>,
 }
 
 impl Connections {
-    pub fn new(home_ports: &[u16]) -> Result<Self, Errno> {
+    pub fn new(home_ports: &[u16], is_shared: bool) -> Result<Self, Errno> {
         let mut reserved = HashMap::new();
         for address in home_ports
             .iter()
             .flat_map(|&port| LOOPBACKS.map(|ip| SocketAddr::new(ip, port)))
         {
-            match listen(address, true) {
+            let socket = match is_shared {
+                true => network::bind(address, SocketType::STREAM, Reuse::PORT),
+                false => listen(address, Reuse::NONE),
+            };
+            match socket {
                 Err(Errno::EAFNOSUPPORT) => {}
-                listener => _ = reserved.insert(address, listener?),
+                socket => _ = reserved.insert(address, socket?),
             }
         }
         Ok(Self {
@@ -87,7 +98,7 @@ pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     match (address, kind) {
         (Some(address), SocketType::DGRAM) => init
             .datagrams
-            .open(init, network::canonical(address))
+            .open(init, &socket, network::canonical(address))
             .and(EXECUTE),
         (Some(address), SocketType::STREAM) if connects && is_unconnected(&socket)? => {
             connect_tcp(init, call, socket, address)
@@ -124,11 +135,20 @@ fn connect_tcp(init: &Init, call: &MemberCall, socket: OwnedFd, given: SocketAdd
     if is_readable(&relay, PROMPT_TIME)? {
         relay.receive()??;
         let reserved = init.connections.reserved.lock();
-        let listener = reserved
-            .get(&address)
-            .map_or_else(|| listen_near(address), |listener| Ok(listener.try_clone()?))?;
+        let is_in_turns = init.ticket.is_some() && reserved.contains_key(&address);
+        let turn = is_in_turns.then(|| lock_within(NETWORK.as_ref(), PROMPT_TIME));
+        let listener = match (reserved.get(&address), &turn) {
+            (Some(listener), None) => listener.try_clone()?,
+            (_, Some(Ok(Some(_)))) => listen(address, Reuse::BOTH)?,
+            _ => listen_near(address)?,
+        };
+
         let verdict = begin_connect(&socket, given, &listener)?;
-        relay.send_with(&(), accept(&listener, PROMPT_TIME)?)?;
+        let accepted = match is_in_turns {
+            true => accept_from(&listener, &socket),
+            false => accept(&listener, PROMPT_TIME),
+        };
+        relay.send_with(&(), accepted?)?;
         return verdict;
     }
 
@@ -145,8 +165,8 @@ fn connect_tcp(init: &Init, call: &MemberCall, socket: OwnedFd, given: SocketAdd
     Ok(None)
 }
 
-fn listen(address: SocketAddr, is_exclusive: bool) -> Result<OwnedFd, Errno> {
-    let listener = network::bind(address, SocketType::STREAM, is_exclusive)?;
+fn listen(address: SocketAddr, reuse: Reuse) -> Result<OwnedFd, Errno> {
+    let listener = network::bind(address, SocketType::STREAM, reuse)?;
     sockopt::set_tcp_nodelay(&listener, true)?;
     net::listen(&listener, 1)?;
     Ok(listener)
@@ -154,15 +174,15 @@ fn listen(address: SocketAddr, is_exclusive: bool) -> Result<OwnedFd, Errno> {
 
 /// Takes another port if that of `address` is in use. Only `getpeername` shows the difference.
 fn listen_near(address: SocketAddr) -> Result<OwnedFd, Errno> {
-    match listen(address, false) {
-        Err(Errno::EADDRINUSE) => listen(SocketAddr::new(address.ip(), 0), false),
+    match listen(address, Reuse::ADDRESS) {
+        Err(Errno::EADDRINUSE) => listen(SocketAddr::new(address.ip(), 0), Reuse::ADDRESS),
         listener => listener,
     }
 }
 
 /// Starts to connect a member's socket to `listener`, and returns the verdict on its call.
 fn begin_connect(socket: &OwnedFd, mut address: SocketAddr, listener: &OwnedFd) -> Result<Verdict, Errno> {
-    address.set_port(SocketAddr::try_from(net::getsockname(listener)?)?.port());
+    address.set_port(network::local_address(listener)?.port());
     let blocks = !rustix::fs::fcntl_getfl(socket)?.contains(OFlags::NONBLOCK);
 
     ioctl_fionbio(socket, true)?;
@@ -182,6 +202,21 @@ fn accept(listener: &OwnedFd, limit: Duration) -> Result<OwnedFd, Errno> {
         true => Ok(net::accept_with(listener, SocketFlags::NONBLOCK)?),
         false => Err(Errno::ETIMEDOUT),
     }
+}
+
+/// Accepts the connection of a `member`'s socket. Any other comes from a job for which the port does not lead home.
+fn accept_from(listener: &OwnedFd, member: &OwnedFd) -> Result<OwnedFd, Errno> {
+    let (port, deadline) = (
+        network::local_address(member)?.port(),
+        Instant::now() + PROMPT_TIME,
+    );
+    while let Some(limit) = deadline.checked_duration_since(Instant::now()) {
+        let stream = TcpStream::from(accept(listener, limit)?);
+        if stream.peer_addr().is_ok_and(|peer| peer.port() == port) {
+            return Ok(stream.into());
+        }
+    }
+    Err(Errno::ETIMEDOUT)
 }
 
 fn connect_by_path(

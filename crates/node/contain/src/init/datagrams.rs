@@ -2,6 +2,9 @@
 //!
 //! Init binds each destination that a member names. Each source that then sends there gets a *flow*: a socket pair to the relay, and a
 //! socket at home. When a table is full, the entry that has been idle longest is dropped.
+//!
+//! In a shared container, several inits bind the same destination, and the kernel would give all datagrams to the latest, even if that
+//! job is stopped. Each init therefore also *claims* its members' sources with connected sockets, which take precedence.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -17,7 +20,8 @@ use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
-use super::{Init, names, network};
+use super::network::{self, Reuse};
+use super::{Init, names};
 use crate::messages::ToRelay;
 
 const DESTINATIONS_MAX: usize = 512;
@@ -37,6 +41,8 @@ struct Tables {
     destinations: HashMap<SocketAddr, Entry>,
     /// By destination and source.
     flows: HashMap<(SocketAddr, SocketAddr), Entry>,
+    /// Likewise.
+    claims: HashMap<(SocketAddr, SocketAddr), Entry>,
 }
 
 struct Entry {
@@ -78,8 +84,8 @@ impl Datagrams {
         })
     }
 
-    /// Prepares for datagrams to `destination`.
-    pub fn open(&self, init: &Arc<Init>, destination: SocketAddr) -> Result<(), Errno> {
+    /// Prepares for datagrams from a member's socket to `destination`.
+    pub fn open(&self, init: &Arc<Init>, member: &OwnedFd, destination: SocketAddr) -> Result<(), Errno> {
         // The resolver connects to port 0 to learn a source address.
         if destination.port() == 0 || destination.ip().is_multicast() {
             return Ok(());
@@ -88,7 +94,7 @@ impl Datagrams {
         let mut tables = self.tables.lock();
         let is_first = tables.destinations.is_empty();
         entry(&mut tables.destinations, destination, DESTINATIONS_MAX, || {
-            let socket = network::bind(destination, SocketType::DGRAM, false)?;
+            let socket = network::bind(destination, SocketType::DGRAM, Reuse::ADDRESS)?;
             if is_first {
                 init.spawn(|init| {
                     loop {
@@ -96,6 +102,24 @@ impl Datagrams {
                     }
                 })?;
             }
+            rustix::io::write(&self.changed, &1_u64.to_ne_bytes())?;
+            Ok(socket)
+        })?;
+
+        // The kernel reports what is wrong with the member's socket.
+        if init.ticket.is_some()
+            && let Err(errno) = self.claim(&mut tables, member, destination)
+        {
+            tracing::debug!("any job may carry the datagrams to {destination}: {errno}");
+        }
+        Ok(())
+    }
+
+    fn claim(&self, tables: &mut Tables, member: &OwnedFd, destination: SocketAddr) -> Result<(), Errno> {
+        let source = network::source_of(member, destination)?;
+        entry(&mut tables.claims, (destination, source), FLOWS_MAX, || {
+            let socket = network::bind(destination, SocketType::DGRAM, Reuse::ADDRESS)?;
+            net::connect(&socket, &source)?;
             rustix::io::write(&self.changed, &1_u64.to_ne_bytes())?;
             Ok(socket)
         })
@@ -113,11 +137,13 @@ impl Datagrams {
         let sockets: Vec<_> = {
             let tables = self.tables.lock();
             let destinations = tables.destinations.iter().map(|(to, entry)| (*to, None, entry));
+            let claims = tables.claims.iter().map(|((to, _), entry)| (*to, None, entry));
             let flows = tables
                 .flows
                 .iter()
                 .map(|((to, from), entry)| (*to, Some(*from), entry));
             destinations
+                .chain(claims)
                 .chain(flows)
                 .map(|(to, from, entry)| (to, from, Arc::clone(&entry.socket)))
                 .collect()
@@ -179,6 +205,10 @@ impl Datagrams {
         tables
             .destinations
             .entry(to)
+            .and_modify(|entry| entry.used = Instant::now());
+        tables
+            .claims
+            .entry(key)
             .and_modify(|entry| entry.used = Instant::now());
         let flow = entry(&mut tables.flows, key, FLOWS_MAX, || {
             let (ours, theirs) = net::socketpair(

@@ -41,7 +41,9 @@ impl First {
         );
 
         // Two jobs would otherwise choose the same names for files such as `out.$$`.
-        afield_guests::pid_max::start_high("/proc", crate::storage::random());
+        if settings.containment.project.is_none() {
+            afield_guests::pid_max::start_high("/proc", crate::storage::random());
+        }
         let leader = (!settings.containment.leads_group).then(create_group).transpose();
         let leader = leader.step("creating the job's process group")?;
         let pid = clone::fork_with(0, libc::SIGCHLD, None).step("clone3")?;

@@ -1,6 +1,9 @@
 //! Keeps the files that a job has left in `/dev/shm` or `TMPDIR`, which may be its results.
 //!
 //! Empty files in `TMPDIR` do not count, nor do the work areas of pytest, Node.js, Jest, tsx and the JVM.
+//!
+//! In a shared container, each job names the files that have appeared while it ran, and the last job keeps all. A `TMPDIR` that outlasts
+//! the container needs neither.
 
 use std::ffi::OsString;
 use std::fs;
@@ -12,10 +15,12 @@ use std::time::Duration;
 use afield_content_cache::space::Amount;
 use afield_guests::contained::FromInit;
 use afield_link::wire::plain_error;
+use afield_sync::Mutex;
 
 use super::Init;
 use super::mounts::{KEPT, SHARED_MEMORY, temporary_directory};
 use crate::Settings;
+use crate::container::Welcome;
 use crate::storage::job::JobDirectory;
 use crate::storage::{existing, random};
 
@@ -41,11 +46,12 @@ const REMEDY: &str = "write results to home's files or a volume";
 pub(super) struct Leftovers {
     /// The job's directory in the storage, or why it cannot keep files.
     directory: io::Result<JobDirectory>,
-    /// Not set if the user has asked for a `/tmp` that is discarded.
+    /// Not set if the user has asked for a `/tmp` that is discarded, or if it stays anyway.
     temporary: Option<Place>,
     /// Not set if home has no `/dev/shm`.
     shared_memory: Option<Place>,
     is_confined: bool,
+    is_shared: bool,
 }
 
 struct Place {
@@ -54,24 +60,55 @@ struct Place {
     label: &'static str,
     /// The name of its copy, which may be announced in advance.
     copy: String,
+    /// The entries that were there before the job, or that it has named already.
+    known: Mutex<Vec<OsString>>,
 }
 
 impl Leftovers {
-    pub fn new(settings: &Settings, directory: io::Result<JobDirectory>, has_shared_memory: bool) -> Self {
-        let (containment, number) = (settings.containment, random());
+    pub fn new(
+        settings: &Settings,
+        directory: io::Result<JobDirectory>,
+        has_shared_memory: bool,
+        container: Option<&Welcome>,
+    ) -> Self {
+        let (containment, number) = (
+            settings.containment,
+            container.map_or_else(random, |it| it.number),
+        );
         let place = |path: &str, label, number: u64| Place {
             path: path.into(),
             label,
             copy: format!("{:08x}", number as u32),
+            known: Mutex::new(
+                container
+                    .and_then(|_| list(path.as_ref()).ok())
+                    .unwrap_or_default(),
+            ),
         };
 
-        let temporary = place(&temporary_directory(containment, settings.pid), "TMPDIR", number);
+        let is_kept = containment.private_tmp.is_none() && !container.is_some_and(|it| it.is_lasting);
         Self {
             directory,
-            temporary: containment.private_tmp.is_none().then_some(temporary),
+            temporary: is_kept
+                .then(|| place(&temporary_directory(containment, settings.pid), "TMPDIR", number)),
             shared_memory: has_shared_memory.then(|| place(SHARED_MEMORY, SHARED_MEMORY, number >> 32)),
             is_confined: containment.confinement.is_some(),
+            is_shared: container.is_some(),
         }
+    }
+
+    fn describe(&self, names: &[OsString], place: &Place) -> String {
+        let shown = Vec::from_iter(names.iter().take(NAMES_MAX).map(|name| format!("{name:?}")));
+        let more = match names.len() - shown.len() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let owner = if self.is_shared {
+            "the project's container has"
+        } else {
+            "the job has left"
+        };
+        format!("{owner} {}{more} in its own {}", shown.join(", "), place.label)
     }
 
     fn promise(&self, place: &Place) -> String {
@@ -95,11 +132,16 @@ pub(super) fn report(init: &Init) {
         let mut names = results_in(&place.path).unwrap_or_default();
         // Python's resource tracker outlasts the program in order to remove its semaphores.
         names.retain(|name| !name.as_encoded_bytes().starts_with(b"sem."));
+        {
+            let mut known = place.known.lock();
+            names.retain(|name| !known.contains(name));
+            known.extend_from_slice(&names);
+        }
         if names.is_empty() {
             continue;
         }
 
-        let left = describe(&names, place.label);
+        let left = leftovers.describe(&names, place);
         init.tell_user(match &leftovers.directory {
             Ok(_) => format!(
                 "{left}; once its remaining processes have ended (see `afield ps`), {}",
@@ -110,7 +152,7 @@ pub(super) fn report(init: &Init) {
     }
 }
 
-/// Puts the files into the node's storage, and tells the user. No other member may be left.
+/// Puts the files into the node's storage, and tells the user. The container must have no member left.
 pub(super) fn keep(init: &Init) -> io::Result<()> {
     let leftovers = &init.mounts.leftovers;
 
@@ -132,7 +174,8 @@ fn keep_entries(init: &Init, place: &Place, names: &[OsString]) -> io::Result<()
         return Ok(());
     }
 
-    let (leftovers, left) = (&init.mounts.leftovers, describe(names, place.label));
+    let leftovers = &init.mounts.leftovers;
+    let left = leftovers.describe(names, place);
     let job = leftovers.directory.as_ref().map_err(|why| loss(&left, why))?;
     job.keep(&place.path, names, &place.copy, &|more| shrink_cache(init, more))
         .map_err(|why| loss(&left, &why))?;
@@ -195,13 +238,4 @@ fn list(directory: &Path) -> io::Result<Vec<OsString>> {
         .collect::<io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
-}
-
-fn describe(names: &[OsString], place: &str) -> String {
-    let shown = Vec::from_iter(names.iter().take(NAMES_MAX).map(|name| format!("{name:?}")));
-    let more = match names.len() - shown.len() {
-        0 => String::new(),
-        count => format!(" and {count} more"),
-    };
-    format!("the job has left {}{more} in its own {place}", shown.join(", "))
 }

@@ -9,8 +9,9 @@ mod datagrams;
 mod first;
 mod first_stop;
 mod leftovers;
+mod members;
 pub(crate) mod mounts;
-mod names;
+pub(crate) mod names;
 pub(crate) mod network;
 mod pauses;
 mod processes;
@@ -37,6 +38,7 @@ use self::first::First;
 use self::mounts::Mounts;
 use self::processes::Processes;
 use self::watches::Watches;
+use crate::container::{Entry, Ticket};
 use crate::messages::{FromRelay, Stop, ToRelay};
 use crate::{OWN_FAILURE, Program, Settings, Step, sys};
 
@@ -47,6 +49,8 @@ const GRACE_TIME: Duration = Duration::from_millis(20);
 struct Init {
     session: Channel<FromInit, ToInit>,
     relay: Arc<Channel<ToRelay, FromRelay>>,
+    /// Set in a shared container.
+    ticket: Option<Ticket>,
     listener: Listener,
     mounts: Mounts,
     /// Home's host name.
@@ -60,8 +64,38 @@ impl Init {
     fn report(&self, message: &FromInit) {
         // Without the session, the job has no files.
         if self.session.send(message).is_err() {
-            exit(OWN_FAILURE);
+            self.end();
         }
+    }
+
+    /// Ends init and all other members.
+    fn end(&self) -> ! {
+        // They could not be told from other jobs' members without this process.
+        if self
+            .ticket
+            .as_ref()
+            .is_some_and(|ticket| ticket.end_job().is_ok())
+        {
+            loop {
+                std::thread::park();
+            }
+        }
+        exit(OWN_FAILURE)
+    }
+
+    /// Takes a job without members out of its container. Returns whether it was the last.
+    fn leave(&self) -> io::Result<bool> {
+        let Some(ticket) = &self.ticket else {
+            return Ok(true);
+        };
+
+        let (answer, theirs) = Channel::<(), bool>::pair()?;
+        self.session.send_with(&FromInit::Leave, theirs)?;
+        let is_last = answer.receive()?;
+        if is_last {
+            ticket.vacate()?;
+        }
+        Ok(is_last)
     }
 
     fn begin_stop(&self, stop: Stop, has_terminal: bool) -> io::Result<()> {
@@ -96,7 +130,7 @@ impl Init {
         if !matches!(error.kind(), UnexpectedEof | BrokenPipe | ConnectionReset) {
             self.tell_user(format!("the contained job cannot continue: {error}"));
         }
-        exit(OWN_FAILURE)
+        self.end()
     }
 }
 
@@ -117,14 +151,26 @@ struct MainLoop {
     /// Set until the job starts.
     first: Option<First>,
     published_ports: Vec<u16>,
+    /// The container's message for the user, until the job starts.
+    notice: Option<String>,
     phase: Phase,
 }
 
-pub(crate) fn run(settings: &Settings, session: OwnedFd, relay: OwnedFd, program: &dyn Program) -> ! {
-    close_all_but(vec![session.as_raw_fd(), relay.as_raw_fd()]);
+pub(crate) fn run(
+    settings: &Settings,
+    session: Channel<FromInit, ToInit>,
+    relay: OwnedFd,
+    entry: Option<Entry>,
+    program: &dyn Program,
+) -> ! {
+    let kept = entry.iter().flat_map(Entry::descriptors);
+    close_all_but(
+        kept.chain([session.as_fd().as_raw_fd(), relay.as_raw_fd()])
+            .collect(),
+    );
     let relay = Arc::new(Channel::from(relay));
 
-    match MainLoop::new(settings, session.into(), &relay, program) {
+    match MainLoop::new(settings, session, &relay, entry, program) {
         Ok(mut main) => {
             let Err(error) = main.run();
             main.init.fail(&error)
@@ -142,14 +188,22 @@ impl MainLoop {
         settings: &Settings,
         session: Channel<FromInit, ToInit>,
         relay: &Arc<Channel<ToRelay, FromRelay>>,
+        entry: Option<Entry>,
         program: &dyn Program,
     ) -> Result<Self, SpawnError> {
         rustix::thread::set_name(c"afield-init").step("naming init")?;
         rustix::process::setsid().step("setsid")?;
-        let (mounts, hidden) = Mounts::create(settings)?;
         let home_name = rustix::system::uname().nodename().to_bytes().to_vec();
-        let host = names::set_host_name(settings.pid).step("sethostname")?;
-        network::configure().step("configuring the job's network")?;
+        if let Some(entry) = &entry {
+            entry.join().step("joining the project's container")?;
+        } else {
+            names::set_host_name(settings.pid).step("sethostname")?;
+            network::configure().step("configuring the job's network")?;
+        }
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+
+        let (mounts, hidden) = Mounts::create(settings, entry.as_ref())?;
+        let (ticket, notice) = entry.map(|entry| (entry.ticket, entry.welcome.notice)).unzip();
 
         let terminal = settings
             .containment
@@ -162,12 +216,13 @@ impl MainLoop {
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
 
         let init = Arc::new(Init {
-            connections: Connections::new(&settings.containment.home_ports)
-                .step("reserving the ports of --home-port")?,
+            connections: Connections::new(&settings.containment.home_ports, ticket.is_some())
+                .step("reserving the ports of --home-port (see `afield ps` for the container's servers)")?,
             datagrams: Datagrams::new(host).step("eventfd")?,
             watches: Watches::default(),
             session,
             relay: Arc::clone(relay),
+            ticket,
             listener: Listener(listener),
             mounts,
             home_name,
@@ -189,7 +244,8 @@ impl MainLoop {
             )
             .step("reporting to the relay")?;
         if let Some(address) = &settings.containment.notify_socket {
-            services::relay_notifications(&init, address).step("creating NOTIFY_SOCKET")?;
+            let name = crate::notify_socket(settings.containment, settings.pid);
+            services::relay_notifications(&init, &name, address).step("creating NOTIFY_SOCKET")?;
         }
 
         Ok(Self {
@@ -197,6 +253,7 @@ impl MainLoop {
             processes: Processes::new(first.pid, first.group, slave),
             first: Some(first),
             published_ports: settings.containment.published_ports.clone(),
+            notice: notice.flatten(),
             phase: Phase::Running,
         })
     }
@@ -237,6 +294,7 @@ impl MainLoop {
     fn handle_session(&mut self, message: ToInit) -> io::Result<()> {
         let resize = || self.init.relay.send(&ToRelay::Resize);
         match message {
+            ToInit::Join => Err(afield_linux::Errno::EPROTO.into()),
             ToInit::Start => self.start(),
             ToInit::Call(call) => calls::dispatch(&self.init, call),
             ToInit::Signal {
@@ -265,6 +323,9 @@ impl MainLoop {
 
     fn start(&mut self) -> io::Result<()> {
         let (first, ports) = (self.first.take(), std::mem::take(&mut self.published_ports));
+        if let Some(text) = self.notice.take() {
+            self.init.tell_user(text);
+        }
         self.init.relay.send(&ToRelay::Start)?;
 
         self.init.spawn(move |init| {
@@ -332,10 +393,12 @@ impl MainLoop {
 
         self.phase = Phase::Ending;
         self.init.spawn(move |init| {
-            if has_members {
+            if !has_members {
+                init.datagrams.flush(init)?;
+            }
+            if has_members || !init.leave()? {
                 leftovers::report(init);
             } else {
-                init.datagrams.flush(init)?;
                 leftovers::keep(init)?;
             }
             init.relay.send(&ToRelay::End { has_members })

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::mount::{self, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
 use super::leftovers::Leftovers;
+use crate::container::Entry;
 use crate::storage::job::{JobDirectory, visible_copies};
 use crate::{Settings, Step, storage, sys};
 
@@ -37,17 +38,24 @@ pub(super) const SHARED_MEMORY: &str = "/dev/shm";
 pub(super) const KEPT: &str = "/.afield/kept";
 pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 const DRIVERS: &str = "/proc/driver";
-const HIDDEN: &str = "/.afield";
+pub(crate) const HIDDEN: &str = "/.afield";
 const QUEUES: &str = "/dev/mqueue";
 
 const GUARDED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
-pub(super) const STRICT: MountFlags = GUARDED.union(MountFlags::NOEXEC);
+pub(crate) const STRICT: MountFlags = GUARDED.union(MountFlags::NOEXEC);
 
 /// Returns the `TMPDIR` of job `pid`, which is short enough for the paths of sockets. A server of another job must not take a path
-/// in it for one of its own.
+/// in it for one of its own. That of a project stays the same, since caches record absolute paths.
 pub fn temporary_directory(containment: &Containment, pid: afield_linux::Pid) -> String {
     match containment.private_tmp {
         Some(_) => "/tmp".to_owned(),
+        None => hidden_temporary(containment, pid),
+    }
+}
+
+fn hidden_temporary(containment: &Containment, pid: afield_linux::Pid) -> String {
+    match &containment.project {
+        Some(project) => format!("{HIDDEN}/tmp-{:08x}", project.digest as u32),
         None => format!("{HIDDEN}/tmp{pid}"),
     }
 }
@@ -69,17 +77,17 @@ pub(super) struct Mounts {
 
 impl Mounts {
     /// Sets up the caller's new mount namespace. Also returns the directory of proxy files, to which no path leads afterwards.
-    pub fn create(settings: &Settings) -> Result<(Self, OwnedFd), SpawnError> {
-        let containment = settings.containment;
-        let size = settings
-            .memory_bytes
-            .map(|bytes| format!(",size={bytes}"))
-            .unwrap_or_default();
-        let in_memory = |path: &str| mount_new(path, "tmpfs", GUARDED, &format!("mode=1777{size}"));
+    pub fn create(settings: &Settings, entry: Option<&Entry>) -> Result<(Self, OwnedFd), SpawnError> {
+        let (containment, shared) = (settings.containment, entry.map(|entry| &entry.mounts));
+        let attach_or_create = |tree: Option<&OwnedFd>, path: &str| match tree {
+            Some(tree) => attach(tree, path.as_ref()),
+            None => mount_in_memory(path, settings.memory_bytes),
+        };
 
         let list = fs::read(format!("{HIDDEN}/proc/self/mountinfo")).step("reading the list of mounts")?;
         mount_proc(&list).step("mounting /proc")?;
-        let has_shared_memory = if_present(in_memory(SHARED_MEMORY)).step("mounting /dev/shm")?;
+        let shared_memory = attach_or_create(shared.map(|it| &it.shared_memory), SHARED_MEMORY);
+        let has_shared_memory = if_present(shared_memory).step("mounting /dev/shm")?;
         if mountinfo::parse(&list).any(|mount| mount.point == QUEUES.as_bytes()) {
             mount_new(QUEUES, "mqueue", STRICT, "").step("mounting message queues")?;
         }
@@ -87,7 +95,8 @@ impl Mounts {
         if !settings.has_account {
             super::cgroups::show_own(settings.memory_bytes).step("mounting cgroups")?;
         }
-        let terminal = mount_terminals(settings).step("mounting terminals")?;
+        let terminal =
+            mount_terminals(settings, shared.map(|it| &it.terminals)).step("mounting terminals")?;
 
         // Under a memory limit, a job needs a tmpfs of its own to tell its files from those of others.
         let limited_storage = mountinfo::parse(&list).find(|mount| {
@@ -107,7 +116,10 @@ impl Mounts {
 
         // Someone may have cleaned the node's temporary directory, or filled its disk.
         let directory = JobDirectory::create(containment);
-        let on_disk = directory.as_ref().ok().filter(|_| limited_storage.is_none());
+        let on_disk = directory
+            .as_ref()
+            .ok()
+            .filter(|_| limited_storage.is_none() && entry.is_none());
         let temporary = on_disk.map(|job| copy_of(&job.temporary()));
         let temporary = temporary.transpose().step("opening TMPDIR")?;
         let shown = visible_copies(containment).and_then(|path| Ok(copy_of(&path)?));
@@ -115,7 +127,7 @@ impl Mounts {
         let hidden = hide_sandbox(shown.ok(), settings).step("hiding the sandbox")?;
         let path: &str = &temporary_directory(containment, settings.pid);
         let mount_temporary =
-            || temporary.map_or_else(|| in_memory(path), |tree| attach(tree, path.as_ref()));
+            || attach_or_create(shared.map(|it| &it.temporary).or(temporary.as_ref()), path);
         keeping_entries(
             path.as_ref(),
             containment.private_tmp.as_deref().unwrap_or_default(),
@@ -123,7 +135,9 @@ impl Mounts {
         )
         .step("mounting TMPDIR")?;
 
-        for (path, is_tmpfs) in [(SHARED_MEMORY, has_shared_memory), (path, on_disk.is_none())] {
+        let welcome = entry.map(|entry| &entry.welcome);
+        let is_on_disk = welcome.map_or(on_disk.is_some(), |it| it.is_lasting);
+        for (path, is_tmpfs) in [(SHARED_MEMORY, has_shared_memory), (path, !is_on_disk)] {
             if is_tmpfs && settings.memory_bytes.is_some() {
                 count(MountScope::Job, path)?;
             }
@@ -133,7 +147,7 @@ impl Mounts {
         Ok((
             Self {
                 devices,
-                leftovers: Leftovers::new(settings, directory, has_shared_memory),
+                leftovers: Leftovers::new(settings, directory, has_shared_memory, welcome),
                 in_memory: counted,
                 terminal: Mutex::new(terminal),
             },
@@ -156,9 +170,22 @@ impl Mounts {
     }
 }
 
-pub(super) fn mount_new(path: &str, kind: &str, flags: MountFlags, options: &str) -> rustix::io::Result<()> {
+pub(crate) fn mount_new(path: &str, kind: &str, flags: MountFlags, options: &str) -> rustix::io::Result<()> {
     let options = CString::new(options).map_err(|_| Errno::INVAL)?;
     mount::mount(kind, path, kind, flags, Some(options.as_c_str()))
+}
+
+/// Mounts a tmpfs for temporary files.
+pub(crate) fn mount_in_memory(path: &str, bytes_max: Option<u64>) -> rustix::io::Result<()> {
+    let size = bytes_max
+        .map(|bytes| format!(",size={bytes}"))
+        .unwrap_or_default();
+    mount_new(path, "tmpfs", GUARDED, &format!("mode=1777{size}"))
+}
+
+pub(crate) fn mount_devpts(path: &str) -> rustix::io::Result<()> {
+    let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
+    mount_new(path, "devpts", flags, "newinstance,ptmxmode=666,mode=600")
 }
 
 /// Makes the mount at `path`, and those below it, read-only.
@@ -197,13 +224,13 @@ pub(super) fn if_present(mounted: rustix::io::Result<()>) -> rustix::io::Result<
     }
 }
 
-pub(super) fn copy_of(path: &Path) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn copy_of(path: &Path) -> rustix::io::Result<OwnedFd> {
     let flags =
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     mount::open_tree(CWD, path, flags | OpenTreeFlags::AT_SYMLINK_NOFOLLOW)
 }
 
-pub(super) fn attach(tree: OwnedFd, path: &Path) -> rustix::io::Result<()> {
+pub(super) fn attach(tree: impl AsFd, path: &Path) -> rustix::io::Result<()> {
     mount::move_mount(
         tree,
         c"",
@@ -253,14 +280,11 @@ pub fn link_ptmx() -> io::Result<()> {
 }
 
 /// Returns home's terminal if that has become `/dev/tty`.
-fn mount_terminals(settings: &Settings) -> io::Result<Option<File>> {
-    let options = "newinstance,ptmxmode=666,mode=600";
-    if_present(mount_new(
-        "/dev/pts",
-        "devpts",
-        MountFlags::NOSUID | MountFlags::NOEXEC,
-        options,
-    ))?;
+fn mount_terminals(settings: &Settings, shared: Option<&OwnedFd>) -> io::Result<Option<File>> {
+    if_present(match shared {
+        Some(tree) => attach(tree, "/dev/pts".as_ref()),
+        None => mount_devpts("/dev/pts"),
+    })?;
 
     let Some(path) = settings
         .terminal
@@ -281,7 +305,7 @@ fn hide_sandbox(kept: Option<OwnedFd>, settings: &Settings) -> io::Result<OwnedF
     }
 
     mount_new(HIDDEN, "tmpfs", STRICT, "mode=755")?;
-    fs::create_dir(temporary_directory(&Containment::default(), settings.pid))?;
+    fs::create_dir(hidden_temporary(settings.containment, settings.pid))?;
     fs::write(DESCRIPTION_PATH, &settings.containment.description)?;
     rustix::fs::chmod(DESCRIPTION_PATH, Mode::from_raw_mode(0o444))?;
     if let Some(kept) = kept {

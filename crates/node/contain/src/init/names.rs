@@ -15,8 +15,8 @@ const SERVER_FAILURE: u8 = 2;
 /// The type `A` and the class `IN`.
 const ADDRESS: [u8; 4] = [0, 1, 0, 1];
 
-/// Derives the job's host name from home's, and returns it.
-pub(super) fn set_host_name(pid: Pid) -> io::Result<String> {
+/// Derives a container's host name from home's and from the `pid` of its first job.
+pub(crate) fn set_host_name(pid: Pid) -> io::Result<()> {
     let home = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let home: String = home
         .chars()
@@ -30,8 +30,7 @@ pub(super) fn set_host_name(pid: Pid) -> io::Result<String> {
             .filter(|it| !it.is_empty())
             .unwrap_or("home")
     );
-    rustix::system::sethostname(name.as_bytes())?;
-    Ok(name)
+    Ok(rustix::system::sethostname(name.as_bytes())?)
 }
 
 /// Answers a query if it asks for `host`.

@@ -34,18 +34,68 @@ pub(crate) fn family_of(address: SocketAddr) -> AddressFamily {
     }
 }
 
+/// The other sockets that may have the same address.
+#[derive(Clone, Copy)]
+pub(super) struct Reuse {
+    /// Those with `SO_REUSEADDR`, as most servers set it.
+    pub address: bool,
+    /// Those with `SO_REUSEPORT`, even if they listen.
+    pub port: bool,
+}
+
+impl Reuse {
+    pub const NONE: Self = Self {
+        address: false,
+        port: false,
+    };
+    pub const ADDRESS: Self = Self {
+        address: true,
+        port: false,
+    };
+    pub const PORT: Self = Self {
+        address: false,
+        port: true,
+    };
+    pub const BOTH: Self = Self {
+        address: true,
+        port: true,
+    };
+}
+
 /// Returns a non-blocking socket with any machine's address.
-pub(super) fn bind(address: SocketAddr, kind: SocketType, is_exclusive: bool) -> Result<OwnedFd, Errno> {
+pub(super) fn bind(address: SocketAddr, kind: SocketType, reuse: Reuse) -> Result<OwnedFd, Errno> {
     let socket = net::socket_with(family_of(address), kind, SocketFlags::NONBLOCK, None)?;
     crate::sys::make_transparent(&socket)?;
-    net::sockopt::set_socket_reuseaddr(&socket, !is_exclusive)?;
+    net::sockopt::set_socket_reuseaddr(&socket, reuse.address)?;
+    net::sockopt::set_socket_reuseport(&socket, reuse.port)?;
     net::bind(&socket, &address)?;
     Ok(socket)
 }
 
+/// Returns the address from which a UDP socket sends to `destination`. A socket without a port gets one, as it would when it sends.
+pub(super) fn source_of(socket: &OwnedFd, destination: SocketAddr) -> Result<SocketAddr, Errno> {
+    let mut source = local_address(socket)?;
+    if source.port() == 0 {
+        net::bind(socket, &source)?;
+        source = local_address(socket)?;
+    }
+
+    let mut ip = source.ip().to_canonical();
+    if ip.is_unspecified() {
+        let probe = net::socket(family_of(destination), SocketType::DGRAM, None)?;
+        net::connect(&probe, &destination)?;
+        ip = local_address(&probe)?.ip();
+    }
+    Ok(SocketAddr::new(ip, source.port()))
+}
+
+pub(super) fn local_address(socket: &OwnedFd) -> Result<SocketAddr, Errno> {
+    Ok(SocketAddr::try_from(net::getsockname(socket)?)?)
+}
+
 /// # References
 /// rtnetlink(7)
-pub(super) fn configure() -> io::Result<()> {
+pub(crate) fn configure() -> io::Result<()> {
     let socket = net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?;
     let add_address = |family: i32, prefix: u8, address: &[u8], peer: &[u8]| {
         let head = [family as u8, prefix, libc::IFA_F_NODAD as u8, libc::RT_SCOPE_HOST];

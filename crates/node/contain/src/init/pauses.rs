@@ -51,7 +51,7 @@ impl Pause {
             |pid: &Pid| signals::State::of(*pid).is_ok_and(|state| state.pending & bit(libc::SIGCONT) != 0);
         let continued = children.values().flatten().copied().filter(has_signal).collect();
 
-        let mut generation = children.remove(&Pid::INIT).unwrap_or_default();
+        let mut generation = children.remove(&Pid::current()).unwrap_or_default();
         while !generation.is_empty() {
             generation
                 .iter()
@@ -112,7 +112,7 @@ impl Pause {
     }
 }
 
-/// Returns the job's processes by their parents.
+/// Returns the container's processes by their parents.
 fn children() -> io::Result<HashMap<Pid, Vec<Pid>>> {
     let mut children = HashMap::<_, Vec<_>>::new();
     for pid in proc::processes()? {

@@ -12,16 +12,14 @@ use afield_guests::contained::Hold;
 use afield_guests::sys::process::state;
 use afield_guests::sys::signals::{STOPS, bit};
 use afield_link::contain::SI_GROUP;
-use afield_linux::{Pid, proc};
+use afield_linux::Pid;
 use rustix::process::{WaitOptions, wait};
 
 use super::first_stop::{FirstStop, Release};
+use super::members;
 use super::pauses::Pause;
 use crate::messages::Stop;
 use crate::sys::kill;
-
-/// The target of `kill` that stands for all other members.
-const ALL: i32 = -1;
 
 pub(super) struct Processes {
     first: Pid,
@@ -134,7 +132,7 @@ impl Processes {
                 let foreground = self.foreground(signal).filter(|_| code == libc::SI_KERNEL);
                 kill(-foreground.unwrap_or(self.group).as_raw(), signal)
             }
-            _ if self.are_leftovers => kill(ALL, signal),
+            _ if self.are_leftovers => members::signal(signal),
             _ if controls_job => self.signal_groups(signal),
             _ if self.status.is_some() => Ok(()),
             _ => {
@@ -168,7 +166,7 @@ impl Processes {
             self.is_signalled |= hold.by_job_control;
             if self.frozen.is_none() {
                 self.frozen = Some(
-                    proc::processes()?
+                    members::list()?
                         .into_iter()
                         .filter(|pid| state(*pid) == Some(b'T'))
                         .collect(),
@@ -177,15 +175,15 @@ impl Processes {
             if hold.by_afield && self.pause.is_none() {
                 self.pause = Some(Pause::begin()?);
             }
-            return kill(ALL, libc::SIGSTOP).map(|()| None);
+            return members::signal(libc::SIGSTOP).map(|()| None);
         }
 
         // Children come first, so that their parents do not see them stopped.
         if let Some(stopped) = self.frozen.take() {
-            let others: Vec<_> = proc::processes()?
+            let others: Vec<_> = members::list()?
                 .into_iter()
                 .rev()
-                .filter(|pid| *pid != Pid::INIT && !stopped.contains(pid))
+                .filter(|pid| !stopped.contains(pid))
                 .collect();
             let is_signalled = std::mem::take(&mut self.is_signalled);
             match self.pause.take() {

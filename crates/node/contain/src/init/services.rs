@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, Read as _};
 
 use afield_guests::contained::MemberCall;
-use afield_link::contain::NOTIFY_SOCKET;
 use afield_linux::proc;
 use rustix::fs::{FileType, OFlags};
 use rustix::net::{self, AddressFamily, SocketType};
@@ -61,10 +60,11 @@ fn cookie(init: &Init, call: &MemberCall, display: &str) -> Option<Cookie> {
     find_cookie(&bytes, &init.home_name, display.as_bytes())
 }
 
-/// `sd_notify` names its socket in a `sendmsg`, which is not intercepted. The job therefore gets one that leads to home's `address`.
-pub(super) fn relay_notifications(init: &Init, address: &[u8]) -> io::Result<()> {
+/// `sd_notify` names its socket in a `sendmsg`, which is not intercepted. The job therefore gets one of this `name` that leads to
+/// home's `address`.
+pub(super) fn relay_notifications(init: &Init, name: &str, address: &[u8]) -> io::Result<()> {
     let socket = net::socket(AddressFamily::UNIX, SocketType::DGRAM, None)?;
-    net::bind(&socket, &notify_address(NOTIFY_SOCKET.as_bytes())?)?;
+    net::bind(&socket, &notify_address(name.as_bytes())?)?;
     init.relay
         .send_with(&ToRelay::Notifications(address.to_vec()), socket)
 }

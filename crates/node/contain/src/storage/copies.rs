@@ -24,7 +24,7 @@ const COPIES_MAX: usize = 1000;
 const BYTES_MAX: u64 = 16 << 30;
 
 /// A home's newest copies up to this size may use the reserve. Evicting them would free too little.
-const NEGLIGIBLE: Amount = Amount {
+pub(super) const NEGLIGIBLE: Amount = Amount {
     bytes: 1 << 20,
     inodes: 256,
 };
@@ -184,7 +184,7 @@ impl Storage {
 }
 
 /// Evicts the copies of `homes`, which share a file system, until its reserve is free. Returns whether they had any to evict.
-pub fn restore_reserve(homes: &[Storage]) -> io::Result<bool> {
+pub(super) fn restore_reserve(homes: &[Storage]) -> io::Result<bool> {
     let _evicting = homes
         .iter()
         .map(|home| lock(&home.0))

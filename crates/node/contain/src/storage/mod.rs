@@ -5,6 +5,7 @@
 //! | `jobs/MACHINE.BOOT.DEVICE.NAME/` | a job's `TMPDIR`. Its init holds an `flock` on it. |
 //! | `kept/NAME/` | a *copy*: the files that a job has left in `/dev/shm` or `TMPDIR` |
 //! | `kept/confined-DIGEST/NAME/` | the same for confined jobs, which see only the directory for their own rights |
+//! | `projects/MACHINE.DIGEST.NUMBER/tmp/` | the `TMPDIR` of a project, which outlasts its containers as a cache |
 //! | `sizes/NAME` | a symbolic link whose text has a copy's bytes and inodes |
 //!
 //! Several sessions share it. A process that creates or claims a job's directory holds an `flock` on `jobs`, and one that evicts
@@ -13,6 +14,7 @@
 //! On a network file system, such a lock shows only on one client's mount. A job's directory is therefore removed only through
 //! the same mount, or by the same machine after a reboot. Machines must differ in their host name or machine ID.
 
+pub(crate) mod caches;
 mod copies;
 pub(crate) mod job;
 pub mod location;
@@ -29,7 +31,7 @@ use afield_content_cache::tree::{self, entries};
 use afield_link::origin::OURS;
 use afield_linux::{Pid, clone, process};
 
-pub use self::copies::restore_reserve;
+use self::caches::PROJECTS;
 use self::copies::{KEPT, KEPT_TIME, SIZES};
 
 /// Where the sandbox has the directory.
@@ -44,6 +46,14 @@ pub fn identify_machine() {
     LazyLock::force(&OURS);
 }
 
+/// Evicts files of `homes`, which share a file system, until its reserve is free. Returns whether they had any to evict.
+///
+/// The projects' `TMPDIR`s go before the copies, which are likelier to be results.
+pub fn restore_reserve(homes: &[Storage]) -> io::Result<bool> {
+    let (caches, copies) = (caches::restore_reserve(homes), copies::restore_reserve(homes));
+    Ok(caches? | copies?)
+}
+
 /// One home's directory.
 #[derive(Debug)]
 pub struct Storage(pub PathBuf);
@@ -56,7 +66,8 @@ impl Storage {
         Ok(paths.into_iter().map(Self).collect())
     }
 
-    /// Removes ended jobs' directories, and the copies that are too old or too many. One that cannot be removed does not keep the others.
+    /// Removes ended jobs' directories, and the copies and caches that are too old or too many. One that cannot be removed does not
+    /// keep the others.
     pub fn sweep(&self) -> io::Result<()> {
         let mut result = Ok(());
         for job in entries(&self.0.join(JOBS))? {
@@ -66,7 +77,7 @@ impl Storage {
             });
             result = result.and(removed);
         }
-        result.and(self.trim())
+        result.and(self.trim()).and(self.trim_caches())
     }
 
     pub fn measure_jobs(&self) -> io::Result<Amount> {
@@ -78,6 +89,8 @@ impl Storage {
     /// Removes everything but the directories of jobs that may be running.
     pub fn remove(&self) -> io::Result<()> {
         self.sweep()?;
+        self.remove_slots(|_| true)?;
+        remove_if_empty(&self.0.join(PROJECTS))?;
         for name in [KEPT, SIZES] {
             tree::remove(&self.0.join(name))?;
         }
@@ -134,17 +147,24 @@ fn try_lock(directory: &File) -> io::Result<bool> {
 }
 
 fn lock(path: &Path) -> io::Result<File> {
-    let (directory, deadline) = (File::open(path)?, Instant::now() + LOCK_TIME_MAX);
-    while !try_lock(&directory)? {
+    lock_within(path, LOCK_TIME_MAX)?.ok_or_else(|| {
+        io::Error::new(
+            ErrorKind::TimedOut,
+            "another session has locked the node's temporary files",
+        )
+    })
+}
+
+/// Opens and locks a file, unless another process keeps it locked for all of `limit`.
+pub(crate) fn lock_within(path: &Path, limit: Duration) -> io::Result<Option<File>> {
+    let (file, deadline) = (File::open(path)?, Instant::now() + limit);
+    while !try_lock(&file)? {
         if Instant::now() >= deadline {
-            return Err(io::Error::new(
-                ErrorKind::TimedOut,
-                "another session has locked the node's temporary files",
-            ));
+            return Ok(None);
         }
         std::thread::sleep(LOCK_INTERVAL);
     }
-    Ok(directory)
+    Ok(Some(file))
 }
 
 fn name_of(path: &Path) -> &str {

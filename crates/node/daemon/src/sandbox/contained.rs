@@ -10,7 +10,7 @@ use afield_abi::syscalls::ContainedFilter;
 use afield_contain::{Program, Relay, Settings, Step as _, storage};
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::{credentials, process};
-use afield_link::contain::Containment;
+use afield_link::contain::{Containment, NOTIFY_SOCKET};
 use afield_link::wire::{Inherited, Spawn, SpawnError, plain_error};
 use afield_linux::Errno;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
@@ -30,7 +30,7 @@ pub struct Terms {
     pub has_account: bool,
     has_cpu_limit: bool,
     lowers_autogroups: bool,
-    memory_bytes: Option<u64>,
+    pub(super) memory_bytes: Option<u64>,
     guests: Option<u32>,
     /// The directory for temporary files. Without one, they are in memory.
     #[serde(skip)]
@@ -163,6 +163,16 @@ impl FirstProcess {
             )
             .into_bytes(),
         );
+
+        let notify = |name: &str| format!("NOTIFY_SOCKET={name}").into_bytes();
+        let given = notify(NOTIFY_SOCKET);
+        for variable in spawn
+            .environment
+            .iter_mut()
+            .filter(|variable| **variable == given)
+        {
+            *variable = notify(&afield_contain::notify_socket(containment, guest.spawn.pid));
+        }
 
         let mut filter = ContainedFilter {
             has_account: terms.has_account,

@@ -321,6 +321,9 @@ fn serve(
                     Sweeper::default(),
                 ));
             }
+            Ok(Command::StartContainer(settings)) => {
+                afield_contain::container::start(&settings, answers.into())
+            }
             Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
             Ok(Command::AttachVolumes(targets)) => _parents = volumes::attach_in_init(targets, answers),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,

@@ -32,6 +32,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
+use afield_contain::container::ContainerSettings;
 use afield_devices::{Loan, SHIFTED_IDS};
 use afield_fuse_device::notifier::NotifierDescriptors;
 pub use afield_fuse_device::owners::Ids;
@@ -347,6 +348,23 @@ impl Sandbox {
         }
     }
 
+    /// Asks init to create a container for a project's job `pid`, which serves the jobs that arrive on `tickets`.
+    pub fn start_container(
+        &self,
+        digest: u128,
+        pid: Pid,
+        has_secrets: bool,
+        tickets: OwnedFd,
+    ) -> io::Result<()> {
+        let settings = ContainerSettings {
+            digest,
+            pid,
+            memory_bytes: self.contained.as_ref().and_then(|terms| terms.memory_bytes),
+            has_secrets,
+        };
+        self.command(&Command::StartContainer(settings), &tickets.into())
+    }
+
     /// Lets `guests` identify the processes of contained jobs, if the sandbox is for those.
     pub fn start_translator(&self, guests: &afield_guests::Guests) -> Result<(), SandboxError> {
         if self.contained.is_some() {
@@ -397,6 +415,8 @@ enum Command {
     StartRevalidator,
     /// Tells init to start the [translator](afield_guests::contained::translator) on the socket sent with this command.
     StartTranslator,
+    /// Tells init to start a project's [container](afield_contain::container) on the socket sent with this command.
+    StartContainer(ContainerSettings),
     /// Tells the sandbox's init process to recreate these mount points of home in the sandbox. Init replies
     /// with the sandbox's mount IDs on the socket sent with this command.
     Mount(Vec<MountPoint>),

@@ -1,7 +1,7 @@
 //! The session's records of contained jobs.
 //!
 //! Such a job has one guest, its *relay*. The processes that run its programs are its *members*. They descend from the job's init, in
-//! a pid namespace of their own. Home takes each request of a member for one of the relay.
+//! a pid namespace of their own or of their project. Home takes each request of a member for one of the relay.
 
 pub mod addresses;
 mod channel;
@@ -27,6 +27,8 @@ pub(crate) use members::Members;
 /// A message from the session to a job's init.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToInit {
+    /// The first message for a job that joins a project's container. It carries the job's ticket, and the relay receives it.
+    Join,
     /// Home knows that the job has started, so the deputy accepts requests.
     Start,
     /// A signal for the deputy. Its `si_code` says whether it is meant for a whole process group.
@@ -73,6 +75,8 @@ pub enum FromInit {
     Notice(String),
     /// The content cache is to leave room for a copy of this size. The session then closes the descriptor that this carries.
     MakeRoom { bytes: u64, inodes: u64 },
+    /// The job has no members left. The session answers on the channel that this carries whether it was its container's last.
+    Leave,
     /// Init has sent the signals for a [`ToInit::Hold`].
     Held,
     /// The first process has ended with this wait status. [`Finished`](Self::Finished) may have to wait for home.
@@ -107,6 +111,8 @@ pub struct Job {
     /// In the node's pid namespace.
     pub init: Pid,
     init_descriptor: OwnedFd,
+    /// In a project's container, the socket to that one's init. It kills the job when this is shut down, and then closes it.
+    ticket: Option<OwnedFd>,
     pub channel: Channel<ToInit, FromInit>,
     /// The job's mount points in the order of mounting, and whether each shows home's files.
     mounts: Vec<(PathBuf, bool)>,
@@ -118,7 +124,7 @@ pub struct Job {
 
 impl Job {
     pub fn new(
-        init: Pid,
+        (init, ticket): (Pid, Option<OwnedFd>),
         channel: Channel<ToInit, FromInit>,
         mounts: Vec<(PathBuf, bool)>,
         memory_mounts: Vec<(MountScope, OwnedFd)>,
@@ -126,6 +132,7 @@ impl Job {
         Ok(Self {
             init,
             init_descriptor: pidfd::open(init)?,
+            ticket,
             channel,
             mounts,
             memory_mounts,
@@ -167,7 +174,11 @@ impl Job {
 
     /// Kills all members.
     pub fn kill(&self) {
-        match pidfd_send_signal(&self.init_descriptor, Signal::KILL) {
+        let sent = match &self.ticket {
+            Some(ticket) => rustix::net::shutdown(ticket, rustix::net::Shutdown::Write),
+            None => pidfd_send_signal(&self.init_descriptor, Signal::KILL),
+        };
+        match sent {
             Ok(()) | Err(rustix::io::Errno::SRCH) => {}
             Err(errno) => tracing::warn!("cannot kill the init {} of a contained job: {errno}", self.init),
         }
@@ -175,10 +186,19 @@ impl Job {
 
     /// Returns whether all members are gone.
     pub fn has_ended(&self) -> bool {
-        poll(
-            &mut [PollFd::new(&self.init_descriptor, PollFlags::IN)],
-            Some(&Timespec::default()),
-        ) == Ok(1)
+        let is_ready = |file: &OwnedFd, events| {
+            poll(&mut [PollFd::new(file, events)], Some(&Timespec::default())) == Ok(1)
+        };
+        is_ready(&self.init_descriptor, PollFlags::IN)
+            && self
+                .ticket
+                .as_ref()
+                .is_none_or(|ticket| is_ready(ticket, PollFlags::HUP))
+    }
+
+    /// Returns whether the job is in a project's container.
+    pub fn is_shared(&self) -> bool {
+        self.ticket.is_some()
     }
 
     /// Returns whether a member accesses files as another user than the job's, whose rights init, the relay and the deputy have.

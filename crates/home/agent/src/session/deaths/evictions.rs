@@ -27,12 +27,40 @@ impl Deaths {
 
     /// Ends the job of guest `pid` because a write has failed, unless the guest has been killed.
     pub(crate) fn end_job_of(&self, pid: Pid, why: &str) {
+        if let Some(writer) = self.guests.deputy(pid) {
+            self.end_neighbours(&writer.job_record, why);
+        }
+
         if let Some(deputy) = self.guests.deputy(pid).filter(|deputy| !deputy.is_dead()) {
             self.reports
                 .journal()
                 .record(Kind::Link, deputy.job, why.to_owned());
             self.report_without_first(&deputy, why);
             self.end_everywhere(&deputy.job_record, &LossCause::FailedWrite.with(why));
+        }
+    }
+
+    /// Ends the other running jobs in the container of a job whose write has failed. The writer may be a server that has just reported
+    /// success to any of them.
+    fn end_neighbours(&self, writer: &Job, why: &str) {
+        let Some(project) = writer.project.get() else {
+            return;
+        };
+
+        let mut running = self.guests.all_deputies();
+        running.retain(|other| {
+            other.pid == other.job
+                && other.job != writer.pid
+                && other.job_record.project.get() == Some(project)
+                && !other.is_dead()
+                && !other.phase().is_ending()
+        });
+        let why = format!(
+            "a process in the project's container, which may have been working for this job, has failed: {why}"
+        );
+        for deputy in running {
+            self.reports.journal().record(Kind::Link, deputy.job, why.clone());
+            self.end_everywhere(&deputy.job_record, &LossCause::FailedWrite.with(&why));
         }
     }
 

@@ -97,7 +97,13 @@ impl Writes {
     pub(crate) fn await_writebacks(&self, pid: Pid) -> bool {
         let job = self.guests.deputies().get(pid).map(|deputy| deputy.job);
         let mut owed = self.writebacks.lock().clone();
-        owed.retain(|&(of, _)| Some(of) == job);
+        // The daemon of another job in its container may have written for it.
+        let project_of = |pid| self.guests.deputies().get(pid)?.job_record.project.get().cloned();
+        let project = project_of(pid);
+        owed.retain(|&(of, id)| {
+            Some(of) == job
+                || project.is_some() && debtor(self.guests.pending(), id).and_then(project_of) == project
+        });
 
         let is_owed = |&(_, id): &(Pid, u64)| {
             debtor(self.guests.pending(), id).is_some_and(|pid| self.guests.deputies().get(pid).is_some())
