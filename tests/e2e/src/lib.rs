@@ -24,6 +24,7 @@
 //! | `AFIELD_E2E_SHOW` | print each case's native output (with `-- --nocapture`) |
 //! | `AFIELD_E2E_SECONDS` | upper limit on the timeout of each run |
 //! | `AFIELD_E2E_CONFORMANCE` | where `tests/install --long` puts fsx and pjdfstest |
+//! | `AFIELD_E2E_SHARED` | run the jobs of `contain::` and `contained::` in a project's container, beside another job |
 //! | `AFIELD_E2E_SEED` | seed for randomized tests, or `new` for a fresh one |
 //! | `AFIELD_FILES_CACHE` | passed to afield: whether nodes cache files |
 //! | `AFIELD_TEST_NO_FANOTIFY` | passed to afield: watch files with inotify, as on btrfs before Linux 6.8 |

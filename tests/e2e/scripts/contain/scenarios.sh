@@ -6,7 +6,9 @@ run() { afield run --on "$node" --contain "$@"; }
 start() { afield run --on "$node" --contain "$@" & job=$!; }
 equal() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'" >&2; return 1; }; }
 await() { until "$@"; do sleep 0.02; done; }
-is_idle() { [ "$(afield ps --json)" = '[]' ]; }
+# With AFIELD_E2E_SHARED, one more job runs throughout.
+jobs_json() { afield ps --json | python3 -Sc 'import json, sys; print(json.dumps([it for it in json.load(sys.stdin) if "# neighbour" not in it["command"]]))'; }
+is_idle() { [ "$(jobs_json)" = '[]' ]; }
 
 # fails STATUS TEXT COMMAND...
 fails() {
@@ -102,7 +104,7 @@ outlasting() {
 
     run sh -c 'setsid flock lock sh -c "touch locked; exec sleep 1000" & until [ -e locked ]; do sleep 0.02; done' > /dev/null
     equal "$(flock -n lock echo free || echo held)" held
-    kill "$(afield ps --json | python3 -c 'import json, sys; print(json.load(sys.stdin)[0]["pid"])')"
+    kill "$(jobs_json | python3 -c 'import json, sys; print(json.load(sys.stdin)[0]["pid"])')"
     flock lock true
     await is_idle
 }
@@ -110,7 +112,7 @@ outlasting() {
 reports() {
     start sh -c 'sleep 1000 & touch ready; wait'
     await test -e ready
-    equal "$(afield ps | grep -c contained)" 1
+    equal "$(afield ps | grep -v '# neighbour' | grep -c contained)" 1
     afield explain $job | grep -c contain > /dev/null
     fails 125 --contain afield move $job home
     fails 125 --contain afield checkpoint $job

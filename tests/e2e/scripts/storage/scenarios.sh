@@ -93,6 +93,62 @@ os.symlink(home, "link"); os.chmod("..", 0o500); os.chmod(".", 0)'
     test -z "$(find n -name 'afield-jobs-*')"
 }
 
+# project NAME: enters a new project whose jobs share a container.
+project() { mkdir $1; cd $1; echo 'contain = "project"' > afield.toml; afield init --approve; }
+silently() { "$@" 2> said; fails grep '^afield:' said; }
+
+lasting_tmpdir() {
+    lend; project p
+    silently run sh -c 'head -c 2M /dev/zero > $TMPDIR/cache; echo $TMPDIR > path'
+    await eval '[ "$(afield ps --json)" = "[]" ]'
+    afield agent stop
+    silently run test -s $(< path)/cache
+    test $(stored projects) = 2
+
+    says "2.* MiB of projects' temporary files" afield node clear big
+    says 'TMPDIR on this node has been evicted' run test ! -e $(< path)/cache
+    silently run sh -c 'echo 1 > $TMPDIR/cache'
+
+    # A job's end starts a sweep.
+    touch -d '31 days ago' ../n/afield-jobs-*/*/projects/*
+    run --no-project true
+    await eval '[ -z "$(find ../n/afield-jobs-* -name cache)" ]'
+    says 'has been evicted' run true
+}
+
+# Of 80 MiB, the cache leaves 40 free, and temporary files 30.
+evicted_tmpdir() {
+    mount -t tmpfs -o size=80m none n; lend
+    (project idle; leave one 3; leave two 3)
+    (project busy; leave three 3; run sh -c 'setsid sleep 1000 > /dev/null 2>&1 &')
+    has_files() { [ "$(find n/afield-jobs-*/*/projects -type f -printf '%f\n' | sort | xargs)" = "$*" ]; }
+
+    new_data 12; plain cksum data; await eval '(($(stored cache) >= 12))'
+    fill 22; await eval '(($(pieces) == 0))'
+    has_files one three two
+
+    fill 29; await has_files three
+    fill 20
+    (cd idle; says 'has been evicted' run true; cd ../busy; silently run sh -c 'test -s $TMPDIR/three'; afield stop)
+    await has_files
+}
+
+# A daemon tells a job that it has written a file, but the disk at home is full.
+failed_write() {
+    lend; project p; mkdir disk; mount -t tmpfs -o size=2g none disk
+    local build="python3 -S ../peers.py build"
+    run $build 'write("disk/new", "x" * 4096), append("x" * 4096)'
+    run --no-project sh -c 'touch apart; until [ -e go ]; do sleep 0.02; done' & job=$!
+    await test -e apart
+
+    mount --options-mode ignore -o remount,size=8k disk
+    status=0; run $build 'append("x" * 4096)' > answer 2> said || status=$?
+    cat said; test $status = 125
+    grep -q 'working for this job.*disk/new": No space left on device' said
+    touch go; wait $job
+    run true
+}
+
 in_memory() {
     add
     says 'find a copy' leave result 2; run test -e $(copy)

@@ -1,5 +1,6 @@
 //! The per-test fixture: directories, environment, network, and afield's daemons at home and on the node.
 
+mod neighbour;
 mod nodes;
 mod shortcuts;
 
@@ -10,8 +11,8 @@ use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, PermissionsExt as 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::mount::{MountFlags, mount};
@@ -81,6 +82,8 @@ pub struct Arena {
     more_nodes: Vec<Running>,
     /// An optional proxy between home and the node that injects faults or latency.
     relay: Option<Running>,
+    /// The job beside which the test's contained jobs run, if any.
+    neighbour: Mutex<Option<Running>>,
     /// Seconds that home and the node wait for a broken link to reconnect (`AFIELD_LINK_GRACE_SECONDS`).
     grace: &'static str,
     /// Variables for every process, at home and on the node.
@@ -133,6 +136,7 @@ impl Arena {
             node: None,
             more_nodes: Vec::new(),
             relay: None,
+            neighbour: Mutex::default(),
             environment: Vec::new(),
             masked_features: None,
             grace: LINK_GRACE,
@@ -376,6 +380,11 @@ impl Arena {
 
     /// Returns the `afield run … --` prefix that runs a command on the test's node.
     pub fn prefix(&self) -> Vec<OsString> {
+        self.start_neighbour();
+        self.run_command()
+    }
+
+    fn run_command(&self) -> Vec<OsString> {
         let mut words = vec![self.bin().join("afield").into(), "run".into()];
         if self.mode.place == Place::Tcp {
             words.extend(["--on".into(), self.node_address().into()]);
@@ -506,6 +515,7 @@ impl Arena {
                 .map(|(at_home, _)| ("AFIELD_CPU_WITHOUT", at_home)),
         );
         command.envs(crate::is_contained().then_some(("CONTAINED", "1")));
+        command.envs(self.is_shared().then_some(("AFIELD_TEST_PROJECT", &self.base)));
         command.envs(self.environment.iter().copied());
         command.envs(job.environment.iter().map(|(name, value)| (name, value)));
         command
@@ -594,7 +604,7 @@ impl Arena {
 
     /// Stops home's agent daemon and the nodes, and reports anything that they failed to clean up.
     pub fn finish(&mut self) -> Vec<String> {
-        let mut report = Vec::new();
+        let mut report = Vec::from_iter(self.stop_neighbour());
         if self.agent().is_some() {
             let outcome = self.run(&self.afield(&["agent", "stop"]));
             if outcome.ended != crate::Ended::Exit(0) {

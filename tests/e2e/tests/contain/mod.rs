@@ -1,6 +1,7 @@
 //! Jobs with `--contain`. Tests of other subjects run in this way too, under names that begin with `contained::`.
 
 mod callers;
+mod projects;
 mod services;
 
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};
@@ -56,6 +57,7 @@ fn scenario(mode: Mode, function: &str) {
     } else {
         "embedded"
     };
+    arena.start_neighbour();
     let (bin, functions) = (arena.bin().display(), script!("contain/scenarios.sh"));
     arena.prepare(&format!("PATH={bin}:$PATH node={node}; {functions}\n{function}"));
     arena.expect_clean();

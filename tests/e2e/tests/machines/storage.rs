@@ -10,6 +10,7 @@ use crate::common::accounts::PRELUDE;
 fn scenario(function: &str, mounts: bool) {
     require(&["python3"]);
     let mut arena = Arena::new(Mode::EMBEDDED);
+    arena.write("peers.py", script!("contain/peers.py"));
     let script = format!("{PRELUDE}{}\n{function}", script!("storage/scenarios.sh"));
 
     let mut job = Job::new(Duration::from_secs(rounds(180, 3000)));
@@ -37,6 +38,21 @@ fn files_are_reported_although_a_daemon_stays() {
 #[test]
 fn every_kind_is_shown_and_can_be_freed() {
     scenario("kinds", false);
+}
+
+#[test]
+fn a_projects_tmpdir_outlasts_its_container() {
+    scenario("lasting_tmpdir", false);
+}
+
+#[test]
+fn a_projects_tmpdir_yields_whole_and_only_when_idle() {
+    scenario("evicted_tmpdir", true);
+}
+
+#[test]
+fn a_daemons_failed_write_ends_the_jobs_beside_it() {
+    scenario("failed_write", true);
 }
 
 #[test]

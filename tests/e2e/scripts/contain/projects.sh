@@ -1,0 +1,251 @@
+# What the jobs of a project share, and what they do not. Each function is a test, and may use the helpers of scenarios.sh.
+configure() { printf '%s\n' 'contain = "project"' "$@" > afield.toml; afield init --approve > /dev/null; }
+run() { afield run --on "$node" "$@"; }
+start() { afield run --on "$node" "$@" & job=$!; }
+peers="python3 -S $PWD/peers.py"
+configure
+
+# ps_json EXPRESSION: evaluates it in Python, with `jobs` from `afield ps`.
+ps_json() { afield ps --json | python3 -Sc 'import json, sys; jobs = json.load(sys.stdin); print(eval(sys.argv[1]))' "$1"; }
+ends_with() { local status=0; wait $2 || status=$?; equal $status $1; }
+stop() { afield stop; wait; is_idle; }
+
+# stay NAME OPTION...: starts a job that has a daemon, and that writes its host name and both pids to NAME.
+stay() {
+    start "${@:2}" sh -c 'daemon=$(setsid sleep 1000 > /dev/null & echo $!); echo $(uname -n) $$ $daemon > $0; exec sleep 1000' $1
+    await test -s $1
+}
+states() { run sh -c 'for pid; do cut -d" " -f3 /proc/$pid/stat 2> /dev/null || echo gone; done' sh $(cut -d' ' -f2- $1) | xargs; }
+has_states() { [ "$(states $1)" = "$2" ]; }
+
+sharing() {
+    stay first
+    read -r host pid daemon < first
+    run sh -c 'echo 1 > $TMPDIR/file; echo 2 > /dev/shm/file; ipcmk -Q; echo $TMPDIR > path' > /dev/null 2>&1
+    mkdir below
+    equal "$(cd below; run sh -c "uname -n; cat /proc/$pid/comm $(< ../path)/file /dev/shm/file; tail -n +2 /proc/sysvipc/msg | wc -l" | xargs)" "$host sleep 1 2 1"
+    equal "$(echo input | run sh -c 'cat; echo 3 >&3' 3>&1 | xargs)" 'input 3'
+    fails 7 own run sh -c 'echo own >&2; exit 7'
+    run rm /dev/shm/file
+    stop
+
+    # The next container has other pids and another name, so that no lock file of the first seems to be its own.
+    test "$(run uname -n)" != $host
+    equal "$(run sh -c 'ls -A /dev/shm; tail -n +2 /proc/sysvipc/msg')" ''
+}
+
+together() {
+    for number in 1 2 3 4 5 6; do
+        start sh -c 'uname -n > name$0; until [ $(cat name? | wc -l) = 6 ]; do sleep 0.02; done' $number
+        jobs+=($job)
+    done
+    for job in ${jobs[@]}; do wait $job; done
+    equal "$(sort -u name? | wc -l)" 1
+    await is_idle
+}
+
+build_server() {
+    for _ in 1 2 3; do run $peers build 'os.getpid()'; done > pids
+    equal "$(wc -l < pids) $(sort -u pids | wc -l) $(ps_json 'len(jobs)')" '3 1 1'
+    stop
+}
+
+pinged() {
+    start $peers hold
+    await test -s port
+    run $peers contend
+    wait $job
+}
+
+separate_signals() {
+    stay first; first=$job
+    stay second
+    kill -STOP $job; await has_states second 'T T'
+    has_states first 'S S'
+    kill -CONT $job; await has_states second 'S S'
+    afield freeze $job > /dev/null; await has_states second 'T T'
+    has_states first 'S S'
+    afield thaw $job > /dev/null; await has_states second 'S S'
+
+    # The container outlasts the job that has created it.
+    kill -KILL $first; ends_with 137 $first
+    await has_states first 'gone gone'
+    has_states second 'S S'
+
+    stay third
+    kill $job; ends_with 143 $job
+    has_states third 'gone S'
+    kill "$(ps_json "[it['pid'] for it in jobs if it['job'] == $job][0]")"
+    await has_states third 'gone gone'
+    has_states second 'S S'
+    stop
+}
+
+killed_init() {
+    stay first
+    stay second 2> message
+    run sh -c 'kill -KILL $(cut -d" " -f4 /proc/$0/stat)' $(cut -d' ' -f2 second)
+    ends_with 125 $job
+    has_states second 'gone gone'
+    has_states first 'S S'
+    stop
+}
+
+shared_confinement() {
+    stay first
+    run python3 -S confinement.py shared
+    has_states first 'S S'
+    stop
+}
+
+# Without a grant of volumes, a lent node has TMPDIR in memory.
+tmpdir_in_memory() {
+    run sh -c 'echo 42 > $TMPDIR/result' 2> message
+    grep -q '"result" in its own TMPDIR' message
+    equal "$(run sh -c 'ls -A $TMPDIR; cat $0/result' "$(grep -o '/.afield/kept/[0-9a-f]*' message)")" 42
+}
+
+terminals() {
+    local on_terminal='import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))'
+    python3 -Sc "$on_terminal" afield run --on $node sh -c 'tty > first; until [ -e go ]; do sleep 0.02; done; echo one > /dev/tty' < /dev/null > one & job=$!
+    await test -s first
+    python3 -Sc "$on_terminal" afield run --on $node sh -c 'tty > second; test -c $(cat first) && echo two > /dev/tty' < /dev/null > two
+    touch go; wait $job
+    equal "$(cat first second one two | tr -d '\r' | xargs)" '/dev/pts/0 /dev/pts/1 one two'
+}
+
+unequal() {
+    mkdir secret other
+    stay first
+    read -r host _ < first
+    run sh -c 'echo 1 > $TMPDIR/file'
+    local apart="[ \$(uname -n) != $host ] && [ ! -e \$TMPDIR/file ]"
+
+    for option in --private-tmp '--no-project --contain'; do equal "$(run $option sh -c "$apart" 2>&1)" ''; done
+    for option in '--hide secret' --no-network '--read-only secret'; do fails 0 "afield stop $job" run $option sh -c "$apart"; done
+    (cd other; configure; equal "$(run sh -c "$apart" 2>&1)" '')
+    equal "$(run --contain --own other uname -n 2>&1)" $host
+
+    echo 'contain = true' > afield.toml; afield init --approve > /dev/null
+    run sh -c "$apart"
+    stop
+}
+
+other_groups() {
+    stay first
+    fails 0 'other options or rights' setpriv --groups 12345 afield run --on $node sh -c "[ \$(uname -n) != $(cut -d' ' -f1 first) ]"
+    stop
+}
+
+ports() {
+    $peers server 7002 & local at_home=$!
+    await test -e listening-7002
+    stay first --home-port 7002; first=$job
+    stay second --home-port 7002
+
+    for _ in 1 2 3; do run --home-port 7002 $peers ask 7002 'os.getpid()' & asking+=($!); done > answers
+    for job in ${asking[@]}; do wait $job; done
+    equal "$(xargs < answers)" "$at_home $at_home $at_home"
+    fails 1 ConnectionRefusedError run $peers ask 7002 1
+    kill -KILL $first; ends_with 137 $first
+    fails 1 'Address already in use' run $peers server 7002
+    kill $at_home
+
+    start --publish 7003 $peers server 7003
+    await test -e listening-7003
+    equal "$($peers ask 7003 'socket.gethostname()') $(run $peers ask 7003 6*7)" "$(cut -d' ' -f1 first) 42"
+    fails 125 'reserving the ports of --home-port' run --home-port 7003 true
+    stop
+}
+
+datagrams() {
+    local outside=$(hostname -I | cut -d' ' -f1)
+    $peers echo 7004 & local at_home=$!
+    await test -e listening-7004
+    start $peers ping $outside 7004 first; first=$job
+    await test -e first.ready
+    start $peers ping $outside 7004 second
+    await test -e second.ready
+
+    afield freeze $job > /dev/null
+    touch first.go; wait $first
+    afield thaw $job > /dev/null
+    touch second.go; wait $job
+    kill $at_home; wait
+}
+
+daemon_writes() {
+    run $peers build 1 > /dev/null
+    for round in 1 2 3 4 5; do
+        echo old > mapped$round
+        run $peers build "write('written$round', 'x' * 300000), store('mapped$round', 'new')" > /dev/null
+        equal "$(wc -c < written$round) $(< mapped$round)" '300000 new'
+    done
+    stop
+}
+
+daemon_holds_nothing() {
+    configure 'own = ["tree"]'
+    mkdir tree
+    start $peers build 'churn("tree")' > /dev/null
+    count_waits /tree > count
+    (($(< count) < 30))
+
+    # Now each change waits for home, and so cannot conflict with another process's.
+    local daemon=$(ps_json 'jobs[0]["pid"]')
+    waits() { afield explain $daemon | awk '$4 ~ "/tree" { sum += $1 } END { print sum + 0 }'; }
+    local before=$(waits)
+    run $peers build 'churn("tree")' > /dev/null
+    (($(waits) - before >= 30))
+    stop
+}
+
+daemons_and_queue() {
+    for _ in $(seq $(nproc)); do run --queue sh -c 'setsid sleep 1000 > /dev/null 2>&1 &'; done
+    run --queue true
+    equal "$(ps_json 'len(jobs)')" $(nproc)
+    stop
+}
+
+listing() {
+    run $peers build 1 > /dev/null
+    stay shared; shared=$job
+    start --no-project --contain $peers server 7005
+    await test -e listening-7005
+
+    afield ps > table
+    grep -Eq -- '- [0-9]+ \[port 7001\] python3 .* build 1$' table
+    grep -Eq -- '- [0-9]+ \[port 7005\] python3 .* server 7005$' table
+    grep -q -- "- $(cut -d' ' -f3 shared) sleep 1000$" table
+    equal "$(grep -cF '[contained in work]' table) $(grep -cF '[contained]' table)" '2 1'
+    equal "$(ps_json 'sorted([port for member in it["processes"] for port in member["ports"]] for it in jobs)')" '[[], [7001], [7005]]'
+    equal "$(ps_json '{it["container"]["project"] for it in jobs if it["container"]}')" "{'$PWD'}"
+
+    fails 125 'no contained job' afield stop $$
+    afield stop $shared; ends_with 143 $shared
+    equal "$(ps_json '[it["pid"] for it in jobs]')" "[$job]"
+    equal "$(afield stop)" 'the project has no container'
+    afield stop $job; ends_with 143 $job
+    fails 125 'no afield.toml' env -C / afield stop
+    is_idle
+}
+
+shared_memory() {
+    start sh -c 'touch ready; until [ -e go ]; do sleep 0.02; done' 2> last
+    await test -e ready
+    fails 0 '"result" in its own /dev/shm; once' run sh -c 'echo 42 > /dev/shm/result'
+    equal "$(run true 2>&1)" ''
+    touch go; wait $job
+    local copy=$(grep -o '/.afield/kept/[0-9a-f]*' message)
+    grep -q $copy last
+    equal "$(run cat $copy/result)" 42
+}
+
+real_sccache() {
+    export SCCACHE_DIR=$PWD/cache
+    echo 'int f(void) { return 42; }' > f.c
+    for _ in 1 2; do rm -f f.o; run sccache cc -c f.c -o f.o; test -s f.o; done
+    run sccache --show-stats | grep -Ex 'Cache hits +1' > /dev/null
+    afield ps | grep -F '[port 4226]' > /dev/null
+    stop
+}

@@ -1,0 +1,43 @@
+//! Jobs that share their project's container.
+
+use afield_e2e::{Arena, Mode, modes, require, script};
+
+/// Runs a function of `projects.sh`.
+fn scenario(mode: Mode, function: &str) {
+    require(&["python3"]);
+    let mut arena = Arena::with_node(mode);
+    arena.write("confinement.py", script!("contain/confinement.py"));
+    arena.write("peers.py", script!("contain/peers.py"));
+
+    let node = arena.node_pid().map_or("embedded", |_| "node");
+    let (helpers, functions) = (script!("contain/scenarios.sh"), script!("contain/projects.sh"));
+    arena.output(&format!(
+        "set -eu; node={node}; {helpers}\n{functions}\n{function}"
+    ));
+    arena.expect_clean();
+}
+
+modes! {
+    jobs_share_pids_loopback_and_temporary_files [everywhere]: |mode| scenario(mode, "sharing");
+    jobs_that_start_together_get_one_container: |mode| scenario(mode, "together");
+    a_build_server_is_reused: |mode| scenario(mode, "build_server");
+    a_lock_holder_can_be_pinged: |mode| scenario(mode, "pinged");
+    signals_and_kills_reach_one_job [everywhere]: |mode| scenario(mode, "separate_signals");
+    a_job_whose_init_is_killed_leaves_no_process: |mode| scenario(mode, "killed_init");
+    a_lent_node_confines_them [remote]: |mode| scenario(mode, "shared_confinement");
+    a_tmpdir_in_memory_is_copied [remote]: |mode| scenario(mode, "tmpdir_in_memory");
+    each_job_has_its_own_terminal: |mode| scenario(mode, "terminals");
+    only_equal_jobs_join: |mode| scenario(mode, "unequal");
+    other_groups_get_another_container [root]: |mode| scenario(mode, "other_groups");
+    each_job_has_its_own_ports [remote]: |mode| scenario(mode, "ports");
+    a_stopped_job_carries_no_datagrams_of_others [remote]: |mode| scenario(mode, "datagrams");
+    a_daemons_writes_arrive_with_the_job: |mode| scenario(mode, "daemon_writes");
+    a_daemon_holds_no_directory [remote]: |mode| scenario(mode, "daemon_holds_nothing");
+    daemons_have_no_place_in_the_queue: |mode| scenario(mode, "daemons_and_queue");
+    containers_are_listed_and_stopped: |mode| scenario(mode, "listing");
+    the_last_job_keeps_shared_memory: |mode| scenario(mode, "shared_memory");
+    sccache_serves_later_jobs: |mode| {
+        require(&["sccache", "cc"]);
+        scenario(mode, "real_sccache");
+    };
+}
