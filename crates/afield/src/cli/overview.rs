@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Run and watch programs",
         &[
-            "run", "shell", "ps", "top", "explain", "log", "queue", "changes", "recover",
+            "run", "shell", "ps", "top", "stop", "explain", "log", "queue", "changes", "recover",
         ],
     ),
     (

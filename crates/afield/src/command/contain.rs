@@ -1,12 +1,15 @@
 //! Turns `--contain` and its ports into a job's settings.
 
-use afield_link::contain::Containment;
+use afield_link::contain::{Containment, Project};
 use afield_link::ports::Ports;
 use afield_view::View;
 
 use crate::cli::ContainArguments;
 use crate::config::{Options, Settings, ports};
 use crate::failure::Failure;
+
+/// Makes each contained job join the container of this directory, so that the tests of contained jobs can run in a shared one.
+const TEST_PROJECT_VARIABLE: &str = "AFIELD_TEST_PROJECT";
 
 /// Checks the ports. A project's file may have supplied any of the options.
 pub fn check(arguments: &ContainArguments) -> Result<(), Failure> {
@@ -48,7 +51,15 @@ pub fn settings(
     view.exclusive
         .take_if(|_| view.audit.is_none() && view.devices.is_empty());
 
+    // A daemon would resolve the paths of a job with its own `/tmp` in another one.
+    let directory = arguments.project.clone().map(Into::into);
+    let directory = directory.or_else(|| std::env::var_os(TEST_PROJECT_VARIABLE));
+    let project = directory
+        .filter(|_| private_tmp.is_none())
+        .map(|directory| Project { directory, digest: 0 });
+
     Ok(Some(Containment {
+        project,
         ports: arguments.ports(),
         private_tmp,
         has_secrets: !view.encrypt.is_empty(),

@@ -26,13 +26,35 @@ pub const CACHES: &str = "~/.cache";
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Project {
-    pub contain: bool,
+    pub contain: Contain,
     pub volumes: Vec<Spanned<PathBuf>>,
     pub copy: Vec<Spanned<String>>,
     pub own: Vec<Spanned<PathBuf>>,
     publish: Option<Spanned<PublishList>>,
     pub home_ports: Vec<Spanned<Port>>,
     pub private_tmp: bool,
+}
+
+/// Which container a job gets.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Contain {
+    #[default]
+    No,
+    /// One of its own.
+    Job,
+    /// The one that the project's jobs share.
+    Project,
+}
+
+impl<'de> Deserialize<'de> for Contain {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match toml::Value::deserialize(deserializer)? {
+            toml::Value::Boolean(false) => Ok(Self::No),
+            toml::Value::Boolean(true) => Ok(Self::Job),
+            toml::Value::String(word) if word == "project" => Ok(Self::Project),
+            _ => Err(serde::de::Error::custom("expected true, false or \"project\"")),
+        }
+    }
 }
 
 impl Project {
@@ -83,8 +105,12 @@ impl Project {
             .filter(|_| !self.published().is_empty())
             .map(Spanned::span);
         let home_ports = self.home_ports.first().map(Spanned::span);
-        if let Some(span) = publish.clone().or(home_ports.clone()).filter(|_| !self.contain) {
-            return Err((span, "only with `contain = true`".to_owned()));
+        if let Some(span) = publish
+            .clone()
+            .or(home_ports.clone())
+            .filter(|_| self.contain == Contain::No)
+        {
+            return Err((span, "only with `contain`".to_owned()));
         }
 
         let at_home = Vec::from_iter(self.home_ports.iter().map(|port| port.get_ref().0));
@@ -231,6 +257,7 @@ mod tests {
             ("volumes = ['a']\ncopy = ['/a/b']", "2: `copy`: `/a/b` must"),
             ("own = ['']", "1: `own`: `` must be"),
             ("own = [“a”]", "1: the line contains a typographic"),
+            ("contain = 'job'", "1: `contain`: expected true, false or"),
             ("publish = [80]", "1: `publish`: only with"),
             ("publish = [0]", "1: `publish`: invalid value"),
             (

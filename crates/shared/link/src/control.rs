@@ -12,6 +12,7 @@ use afield_rpc::stages::ServerTimings;
 use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
+use crate::contain::JobMembers;
 use crate::copies::{CopyReply, CopyRequest, Listing, Selection};
 use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
@@ -93,6 +94,10 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUsage>;
+    /// Lists the processes of each contained job, after the pid of its guest.
+    #[at_least_once(timeout = "2s")]
+    #[later]
+    fn members(&self) -> Vec<(Pid, JobMembers)>;
     /// Finds the guests that share memory with any of `pids`, directly or through other guests. The result
     /// also includes each of `pids` that is a guest on this node.
     #[at_least_once(timeout = "5s")]

@@ -2,6 +2,7 @@
 
 mod callers;
 mod ports;
+mod projects;
 mod services;
 
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};
@@ -57,6 +58,7 @@ fn scenario(mode: Mode, function: &str) {
     } else {
         "embedded"
     };
+    arena.start_neighbour();
     let (bin, functions) = (arena.bin().display(), script!("contain/scenarios.sh"));
     arena.prepare(&format!("PATH={bin}:$PATH node={node}; {functions}\n{function}"));
     arena.expect_clean();

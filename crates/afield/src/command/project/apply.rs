@@ -28,12 +28,12 @@ use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
 use afield_view::told::Told;
 
-use super::tracked;
+use super::{gradle, tracked};
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
 use crate::command::{absolute, fallback, nested, view};
 use crate::config::ports::Publish;
-use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
+use crate::config::project::{self, Approval, CACHES, Contain, Project, ProjectFile};
 use crate::config::{Options, Settings, Source, copy_patterns};
 use crate::failure::Failure;
 
@@ -131,6 +131,7 @@ impl Merger<'_> {
                 self.add_volumes(&project, directory)?;
                 self.add_own(&project, directory);
                 self.add_containment(&project)?;
+                self.check_gradle();
             }
         }
         Ok(())
@@ -318,7 +319,8 @@ impl Merger<'_> {
     }
 
     fn add_containment(&mut self, project: &Project) -> Result<(), Failure> {
-        self.run.contain.contain |= project.contain;
+        self.run.contain.contain |= project.contain != Contain::No;
+        self.run.contain.project = (project.contain == Contain::Project).then(|| self.file.root.clone());
         if project.published().is_empty() && project.home_ports.is_empty() {
             return Ok(());
         }
@@ -344,6 +346,15 @@ impl Merger<'_> {
         let at_home = project.home_ports.iter().map(|entry| *entry.get_ref());
         arguments.home_port.extend(at_home.filter(|port| is_free(port.0)));
         Ok(())
+    }
+
+    fn check_gradle(&self) {
+        let told = Told::new(&self.settings.state);
+        if self.run.contain.contain
+            && let Some(text) = gradle::warning(&self.run.command, &self.file.root, &told)
+        {
+            print_notice(printable(&text));
+        }
     }
 
     /// Returns whether the job may use home's network, on whichever node it starts.

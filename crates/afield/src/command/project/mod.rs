@@ -2,6 +2,7 @@
 
 mod apply;
 mod editor_outputs;
+mod gradle;
 mod init;
 mod makefile;
 mod proposal;

@@ -69,7 +69,8 @@ const HEAD: &str = "\
 # Options for `afield run` in this directory and below. After a change, approve them with `afield init`.
 
 # Jobs use this machine's files, but the node's pids, loopback and TMPDIR, so they seldom wait for this machine.
-contain = true
+# The project's jobs share those, so that they can use each other's servers. With `true`, each job has its own.
+contain = \"project\"
 ";
 
 const VOLUMES: &str = "\
@@ -101,7 +102,7 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
     if volumes.is_empty() && own.is_empty() && !(has(&PYTHON) || has(&GRADLE) || has(&["pom.xml"])) {
         return Err(Failure::internal(format!(
             "found no cargo, Python, Node.js, Go, Gradle, Maven, CMake or Autoconf project here: run this in its top directory, \
-             or write `contain = true` to {NAME} first"
+             or write `contain = \"project\"` to {NAME} first"
         )));
     }
 

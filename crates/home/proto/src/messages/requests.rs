@@ -133,6 +133,8 @@ pub enum Request {
     Copy(NamedNode, afield_link::copies::CopyRequest),
     /// Fetch the writes that a connected node has kept. Answered by [`Answer::Leftovers`].
     Recover(NamedNode, Recovery),
+    /// Like [`Ps`](Self::Ps), but also asks the nodes for the processes of contained jobs.
+    PsWithMembers,
 }
 
 /// Which undelivered writes to fetch from a node.
