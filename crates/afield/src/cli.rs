@@ -61,7 +61,7 @@ pub struct Common {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a command with its computing on a node
-    Run(Run),
+    Run(Box<Run>),
     /// Open your shell on a node, with your files
     Shell(Shell),
     /// Propose, show or approve a project's afield.toml
@@ -660,7 +660,7 @@ mod tests {
 
     fn run(arguments: &[&str]) -> Run {
         match parse(arguments).unwrap().command {
-            Command::Run(run) => run,
+            Command::Run(run) => *run,
             other => panic!("{other:?}"),
         }
     }

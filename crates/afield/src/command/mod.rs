@@ -149,7 +149,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
     let Cli { common, mut command } = cli;
     let is_shell = matches!(command, Command::Shell(_));
     if let Command::Shell(choice) = &command {
-        command = Command::Run(shell::job(choice)?);
+        command = Command::Run(shell::job(choice)?.into());
     }
     if matches!(command, Command::Run(_) | Command::Restore(_))
         && let Some(status) = init::interpose()?

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use afield_linux::proc::FileLock;
 use afield_text::printable;
 use afield_view::told::Told;
 
@@ -22,9 +23,10 @@ pub fn warning(command: &[OsString], project: &Path, told: &Told) -> Option<Stri
         [printable(&project.to_string_lossy())],
     );
 
-    let (place, remedy) = match holder(&directory.join(JOURNAL_LOCK)) {
-        Some(Holder::AtHome) => ("at home".to_owned(), "`gradle --stop`"),
-        Some(Holder::Job) => {
+    // The agent holds a job's record locks under no pid.
+    let (place, remedy) = match lock_on(&directory.join(JOURNAL_LOCK)) {
+        Some(FileLock { pid: Some(_), .. }) => ("at home".to_owned(), "`gradle --stop`"),
+        Some(_) => {
             let other = told.recall(&subject).pop().filter(|other| *other != own[0])?;
             (format!("of {other}"), "`afield stop` in that directory")
         }
@@ -67,24 +69,8 @@ fn user_directory(command: &[OsString]) -> Option<PathBuf> {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Holder {
-    AtHome,
-    /// The agent holds a job's record locks as those of an open file.
-    Job,
-}
-
-/// Returns who has a record lock on a file. One that cannot be examined gives no reason for a warning.
-fn holder(path: &Path) -> Option<Holder> {
-    // On btrfs, the table has another device number than the file.
-    let inode = format!(":{}", path.metadata().ok()?.ino());
-    let table = afield_linux::proc::read("locks").ok()?;
-
-    table
-        .lines()
-        .find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
-            [_, "POSIX", _, _, _, file, ..] if file.ends_with(&inode) => Some(Holder::AtHome),
-            [_, "OFDLCK", _, _, _, file, ..] if file.ends_with(&inode) => Some(Holder::Job),
-            _ => None,
-        })
+/// Returns a lock on a file. One that cannot be examined gives no reason for a warning.
+fn lock_on(path: &Path) -> Option<FileLock> {
+    let inode = path.metadata().ok()?.ino();
+    FileLock::all().ok()?.into_iter().find(|lock| lock.inode == inode)
 }

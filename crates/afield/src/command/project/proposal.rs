@@ -333,7 +333,7 @@ mod tests {
         let text = propose(&root).unwrap();
         let bytes = text.clone().into();
         let project = ProjectFile { root, bytes }.parse().unwrap();
-        assert!(project.contain);
+        assert_eq!(project.contain, crate::config::project::Contain::Project);
 
         let lists = [&project.volumes, &project.own].map(|list| {
             let paths = list.iter().map(|path| path.get_ref().to_str().unwrap());
