@@ -241,6 +241,38 @@ shared_memory() {
     equal "$(run cat $copy/result)" 42
 }
 
+language_server() {
+    configure 'volumes = ["build"]'
+    printf '#include "answer.h"\nint main(void) { return ANSWER; }\n' > main.c
+    run sh -c 'echo "#define ANSWER 42" > build/answer.h; cat > build/compile_commands.json' \
+        <<< "[{\"directory\": \"$PWD\", \"file\": \"main.c\", \"command\": \"cc -Ibuild -c main.c\"}]"
+
+    equal "$(python3 -S editor.py afield run --on "$node" clangd --background-index=false)" '0 /build/answer.h'
+    # At home, the header and the macro are missing.
+    test "$(python3 -S editor.py clangd --background-index=false)" -gt 0
+}
+
+# A coding agent starts several commands at once, reads each one's output to its end, and kills those that take too long.
+agents_calls() {
+    call() { setsid afield run --on "$node" "$@" < /dev/null 2>&1 | cat; }
+    equal "$(call sh -c 'setsid sleep 1000 < /dev/null > /dev/null 2>&1 & echo $! > daemon; echo started')" started
+
+    for signal in TERM KILL; do
+        setsid afield run --on "$node" sh -c 'sleep 1000 & echo $! > $0; wait' $signal < /dev/null > /dev/null 2>&1 &
+        local slow=$! calls=()
+        await test -s $signal
+        for number in 1 2 3 4; do call sh -c 'echo $0; echo $0 >&2' $number > output$number & calls+=($!); done
+        kill -$signal -- -$slow
+        ends_with $((128 + $(kill -l $signal))) $slow
+
+        for job in ${calls[@]}; do wait $job; done
+        equal "$(cat output? | xargs)" '1 1 2 2 3 3 4 4'
+        await run test ! -e /proc/$(< $signal)
+        run kill -0 $(< daemon)
+    done
+    stop
+}
+
 gradle_locks() {
     export GRADLE_USER_HOME=$PWD/user
     mkdir -p user/caches/journal-1 other

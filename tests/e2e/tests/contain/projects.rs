@@ -7,6 +7,7 @@ fn scenario(mode: Mode, function: &str) {
     require(&["python3"]);
     let mut arena = Arena::with_node(mode);
     arena.write("confinement.py", script!("contain/confinement.py"));
+    arena.write("editor.py", script!("contain/editor.py"));
     arena.write("peers.py", script!("contain/peers.py"));
 
     let node = arena.node_pid().map_or("embedded", |_| "node");
@@ -36,9 +37,16 @@ modes! {
     daemons_have_no_place_in_the_queue: |mode| scenario(mode, "daemons_and_queue");
     containers_are_listed_and_stopped: |mode| scenario(mode, "listing");
     the_last_job_keeps_shared_memory: |mode| scenario(mode, "shared_memory");
+    calls_of_a_coding_agent_end_separately: |mode| scenario(mode, "agents_calls");
     gradle_is_warned_of_locks_elsewhere: |mode| scenario(mode, "gradle_locks");
     sccache_serves_later_jobs: |mode| {
         require(&["sccache", "cc"]);
         scenario(mode, "real_sccache");
     };
+}
+
+#[test]
+fn a_language_server_sees_the_volumes() {
+    require(&["clangd"]);
+    scenario(Mode::EMBEDDED, "language_server");
 }
