@@ -31,8 +31,9 @@ use super::{CachePolicy, Result, Tree, write_behind};
 /// creations outstanding.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
-/// Minimum [`OpenAllowance`] with which a node defers requests although the agent is near its limit on descriptors.
-const OPENS_MIN: usize = 64;
+/// Minimum [`OpenAllowance`] with which a node defers requests although the agent is near its limit on descriptors. A node
+/// may open this many without an allowance.
+const OPENS_MIN: usize = 32;
 
 /// Allows a node to defer requests, and checks their results.
 #[derive(Debug)]
