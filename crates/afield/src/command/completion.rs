@@ -19,7 +19,7 @@ use crate::failure::Failure;
 /// `VALUE<tab>DESCRIPTION` for each candidate, or fails if the last word is neither a node nor a job.
 pub const SUBCOMMAND: &str = "complete-word";
 
-/// The status with which the scripts are told to complete another program's command line. The output is then the number of words
+/// The status that makes the scripts complete another program's command line. The output is then the number of words
 /// between `afield` and that program.
 const IN_COMMAND: u8 = 3;
 

@@ -560,7 +560,7 @@ pub(crate) struct AgentConnection {
     incoming: Incoming,
     /// The afield version of the agent if it is incompatible with this client's version, otherwise `None`.
     version: Option<String>,
-    /// What the terminal shows while an answer is awaited.
+    /// The step that the terminal shows while an answer is awaited.
     step: Option<Step>,
 }
 

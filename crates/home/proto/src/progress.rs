@@ -54,7 +54,7 @@ pub(crate) fn replace_line(text: &str, is_temporary: bool) {
 /// A step that is shown with its duration once it has lasted for [`QUIET_TIME`]. The line is erased on drop.
 #[derive(Debug)]
 pub struct Step {
-    /// What the command is doing. The step is not shown while this is `None`.
+    /// The command's current activity. The step is not shown while this is `None`.
     pub text: Option<String>,
     began: Instant,
 }

@@ -6,13 +6,13 @@
 
 mod denial;
 mod guard;
+pub mod notice_history;
 mod path_bytes;
 mod private_tmp;
 mod procfs;
 mod repositories;
 mod rules;
 mod temporary;
-pub mod told;
 pub mod volumes;
 
 use std::ffi::OsString;

@@ -40,7 +40,7 @@ impl Containers {
         };
         let (theirs, ticket) = Tickets::pair()?;
 
-        // The channel has room for the tickets of all jobs that can start at once.
+        // The channel has capacity for the tickets of all jobs that can start at once.
         let mut all = self.0.lock();
         if let Some(tickets) = all.get(&project.digest).and_then(Weak::upgrade) {
             match tickets.send_with(&(), &theirs) {

@@ -1,7 +1,7 @@
 //! Tells home on which ports of its loopback a contained job has found no server, since the user may have meant home's.
 //!
 //! The node's kernel executes such a `connect`, and the session does not see the result. A thread therefore looks for the server,
-//! while the call goes on. Many clients start their server after a refusal, or wait for it, so a report is delayed until
+//! while the call continues. Many clients start their server after a refusal, or wait for it, so a report is delayed until
 //! `SERVER_TIME` has passed or the first process has ended. The job never waits for home on this account.
 
 use std::collections::{HashMap, HashSet};

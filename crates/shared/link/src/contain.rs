@@ -57,7 +57,7 @@ pub struct Project {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobMembers {
     pub listed: Vec<JobMember>,
-    /// The number of those for which the list has no room.
+    /// The number of those that exceed the list's capacity.
     pub omitted: u32,
 }
 

@@ -15,7 +15,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// What SQLite and DuckDB append to a database's name for the changes that they will apply to it, and for an index of those.
+/// The suffixes that SQLite and DuckDB append to a database's name for the changes that they will apply to it, and for an index of those.
 pub const JOURNALS: [&str; 4] = ["-wal", "-journal", ".wal", "-shm"];
 
 const ANY_DEPTH: &str = "**";

@@ -1,4 +1,4 @@
-//! What `afield run` and `afield init` must know about git, so that a volume does not mislead it.
+//! The facts about git that `afield run` and `afield init` need, so that a volume does not mislead it.
 //!
 //! git itself is never run. It may be missing, or refuse a repository of another owner, as in many containers. Even `git ls-files` runs
 //! `core.fsmonitor`, and in a partial clone can start a fetch, and the options that prevent this differ between versions. A child

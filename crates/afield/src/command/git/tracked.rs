@@ -101,7 +101,7 @@ fn search(
                 }
             } else if is_within(inner, name) {
                 match is_sparse {
-                    // What is not checked out cannot be hidden.
+                    // A file that is not checked out cannot be hidden.
                     true => is_unlisted |= directory.exists(),
                     false if is_top(&path()) || mode != index::SUBMODULE => {}
                     false => **found = Some(Tracked::Submodule(path())),

@@ -26,7 +26,7 @@ use afield_link::ports::PortPair;
 use afield_link::resources::NodeDirectory;
 use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
-use afield_view::told::Told;
+use afield_view::notice_history::NoticeHistory;
 
 use super::{gradle, tracked};
 use crate::cli::Run;
@@ -148,8 +148,8 @@ impl Merger<'_> {
 
     fn print_notes(&self) {
         if !self.run.reports.quiet {
-            let told = Told::new(&self.settings.state);
-            for text in told.news(&self.file.name(), self.notes.take()) {
+            let history = NoticeHistory::new(&self.settings.state);
+            for text in history.news(&self.file.name(), self.notes.take()) {
                 self.warn(text);
             }
         }
@@ -349,9 +349,9 @@ impl Merger<'_> {
     }
 
     fn check_gradle(&self) {
-        let told = Told::new(&self.settings.state);
+        let history = NoticeHistory::new(&self.settings.state);
         if self.run.contain.contain
-            && let Some(text) = gradle::warning(&self.run.command, &self.file.root, &told)
+            && let Some(text) = gradle::warning(&self.run.command, &self.file.root, &history)
         {
             print_notice(printable(&text));
         }

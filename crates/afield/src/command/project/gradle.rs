@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 
 use afield_linux::proc::FileLock;
 use afield_text::printable;
-use afield_view::told::Told;
+use afield_view::notice_history::NoticeHistory;
 
 /// Every build locks this file in the user directory.
 const JOURNAL_LOCK: &str = "caches/journal-1/journal-1.lock";
 
 /// Returns the warning for a job with this `command` in the container of `project`.
-pub fn warning(command: &[OsString], project: &Path, told: &Told) -> Option<String> {
+pub fn warning(command: &[OsString], project: &Path, history: &NoticeHistory) -> Option<String> {
     let directory = user_directory(command)?;
     let (subject, own) = (
         format!("gradle {}", directory.display()),
@@ -27,11 +27,13 @@ pub fn warning(command: &[OsString], project: &Path, told: &Told) -> Option<Stri
     let (place, remedy) = match lock_on(&directory.join(JOURNAL_LOCK)) {
         Some(FileLock { pid: Some(_), .. }) => ("at home".to_owned(), "`gradle --stop`"),
         Some(_) => {
-            let other = told.recall(&subject).pop().filter(|other| *other != own[0])?;
+            let other = history.recall(&subject).pop().filter(|other| *other != own[0])?;
             (format!("of {other}"), "`afield stop` in that directory")
         }
         None => {
-            let is_first = told.replace(&subject, &own).is_ok_and(|former| former.is_empty());
+            let is_first = history
+                .replace(&subject, &own)
+                .is_ok_and(|former| former.is_empty());
             return is_first.then(|| first_use(&directory));
         }
     };

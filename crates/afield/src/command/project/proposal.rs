@@ -48,7 +48,7 @@ const GRADLE: [&str; 4] = [
 
 const PNPM_WORKSPACE: &str = "pnpm-workspace.yaml";
 
-/// What CMake, Autoconf and Gradle leave in a build directory.
+/// The entries that CMake, Autoconf and Gradle leave in a build directory.
 const BUILD_MARKS: [&str; 6] = [
     "CMakeCache.txt",
     "config.status",

@@ -256,7 +256,7 @@ fn is_changed_by_editors(job: &Job, tree: &Path) -> bool {
             .any(|name| tree.join(name).symlink_metadata().is_ok())
     };
 
-    // Nobody has opened a repository that the job is still making.
+    // No editor has opened a repository that the job is still making.
     tree.components().any(is_metadata) || has_metadata() && !is_new(job, tree)
 }
 

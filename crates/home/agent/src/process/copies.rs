@@ -22,7 +22,7 @@ pub(crate) struct Copies {
     pub umask: u32,
     sender: SyncSender<Listed>,
     listings: Mutex<Option<Receiver<Listed>>>,
-    /// The job's status, from its exit until its deputy is told.
+    /// The job's status, from its exit until its deputy is notified.
     status: Mutex<Option<i32>>,
     is_interrupted: AtomicBool,
 }

@@ -30,7 +30,7 @@ use crate::no_follow;
 const OLDEST: (i64, i64) = (1, 0);
 
 /// Makes home's copies agree with the `listing` that the node has sent unasked. Uses `source` only if they do not.
-/// Returns what the user must be told.
+/// Returns the problems to report.
 pub fn copy_changes(
     home: Destination,
     source: Source,
@@ -76,7 +76,7 @@ impl<'a> Update<'a> {
         if has_others {
             return self.leave_alone(!listing.entries.is_empty() || !listing.is_complete);
         }
-        if std::mem::take(&mut self.locked.record.is_told) {
+        if std::mem::take(&mut self.locked.record.is_reported) {
             self.locked.save().map_err(at(volume))?;
         }
 
@@ -117,7 +117,7 @@ impl<'a> Update<'a> {
     }
 
     fn leave_alone(&mut self, has_matches: bool) -> Result<Vec<CopyError>, CopyError> {
-        if !has_matches || std::mem::replace(&mut self.locked.record.is_told, true) {
+        if !has_matches || std::mem::replace(&mut self.locked.record.is_reported, true) {
             return Ok(Vec::new());
         }
         self.locked.save().map_err(at(self.volume))?;

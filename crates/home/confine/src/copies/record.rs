@@ -80,12 +80,12 @@ pub(super) struct Record {
     directory: OsString,
     /// Counts the automatic copies that have changed something.
     pub generation: u32,
-    /// Whether the user has been told that the directory is left alone.
-    pub is_told: bool,
+    /// Whether a job has reported that the directory is left alone.
+    pub is_reported: bool,
     pub files: Vec<Version>,
 }
 
-/// What a directory holds.
+/// The contents of a directory.
 pub(super) struct Survey {
     /// Incomplete if it `has_others`.
     pub copies: BTreeMap<PathBuf, Version>,
@@ -153,7 +153,7 @@ impl Record {
             version: VERSION,
             directory: directory.into(),
             generation: 0,
-            is_told: false,
+            is_reported: false,
             files: Vec::new(),
         }
     }

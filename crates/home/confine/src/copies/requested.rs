@@ -107,7 +107,7 @@ fn record(home: Destination, volume: &Path, stage: &Stage) -> Result<Locked, Cau
     Ok(locked)
 }
 
-/// What is to be copied from one volume.
+/// The files to copy from one volume.
 struct Plan<'a> {
     home: Destination<'a>,
     volume: &'a Path,

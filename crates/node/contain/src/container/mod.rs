@@ -69,7 +69,7 @@ enum FromJob {
     Vacated,
 }
 
-/// What a job learns about its container.
+/// The description of its container that a job receives.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     /// Whether `TMPDIR` outlasts the container. Otherwise it is in memory.

@@ -74,7 +74,7 @@ impl Init {
 
     /// Ends init and all other members.
     fn end(&self) -> ! {
-        // They could not be told from other jobs' members without this process.
+        // They could not be distinguished from other jobs' members without this process.
         if self
             .ticket
             .as_ref()

@@ -9,7 +9,7 @@ use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::text::bytes;
 use afield_sync::Mutex;
 use afield_text::{printable, shell_word};
-use afield_view::told::Told;
+use afield_view::notice_history::NoticeHistory;
 use afield_view::volumes::is_orphaned;
 use tracing::debug;
 
@@ -28,17 +28,17 @@ struct State {
     /// The paths of those that were unused when the node was last asked.
     paths: Vec<String>,
     /// Their total size, until a job has mentioned it.
-    untold_bytes: Option<u64>,
+    unreported_bytes: Option<u64>,
 }
 
 impl UnusedVolumes {
-    pub(super) fn take_notice(&self, told: &Told, node: &str) -> Option<String> {
+    pub(super) fn take_notice(&self, history: &NoticeHistory, node: &str) -> Option<String> {
         let (size, paths) = {
             let mut state = self.0.lock();
-            (state.untold_bytes.take()?, state.paths.clone())
+            (state.unreported_bytes.take()?, state.paths.clone())
         };
 
-        let is_news = !told.news(&subject(node), paths).is_empty();
+        let is_news = !history.news(&subject(node), paths).is_empty();
         let node = printable(&shell_word(node.as_ref()));
         is_news.then(|| {
             format!(
@@ -49,10 +49,10 @@ impl UnusedVolumes {
         })
     }
 
-    fn measure(&self, volumes: &[Volume], link: &NodeLink, told: &Told) -> Result<(), String> {
+    fn measure(&self, volumes: &[Volume], link: &NodeLink, history: &NoticeHistory) -> Result<(), String> {
         let is_unused = |volume: &&Volume| !volume.is_empty && is_orphaned(volume);
         let paths: Vec<String> = volumes.iter().filter(is_unused).map(path_of).collect();
-        let mentioned = told.recall(&subject(link.name()));
+        let mentioned = history.recall(&subject(link.name()));
         let examined = std::mem::replace(&mut self.0.lock().paths, paths.clone());
         if paths
             .iter()
@@ -68,21 +68,21 @@ impl UnusedVolumes {
             wanted.fold(0_u64, |sum, volume| sum.saturating_add(volume.bytes))
         };
         if size(&|path| paths.contains(path) && !mentioned.contains(path)) >= LARGE_BYTES {
-            self.0.lock().untold_bytes = Some(size(&|path| paths.contains(path)));
+            self.0.lock().unreported_bytes = Some(size(&|path| paths.contains(path)));
         }
         Ok(())
     }
 }
 
 /// Starts looking for unused ones among `volumes`, which lack their sizes.
-pub(super) fn examine(volumes: Vec<Volume>, loan: &Arc<Loan>, link: &Arc<NodeLink>, told: &Told) {
+pub(super) fn examine(volumes: Vec<Volume>, loan: &Arc<Loan>, link: &Arc<NodeLink>, history: &NoticeHistory) {
     if volumes.is_empty() {
         return;
     }
 
-    let (loan, link, told) = (Arc::clone(loan), Arc::clone(link), told.clone());
+    let (loan, link, history) = (Arc::clone(loan), Arc::clone(link), history.clone());
     let work = move || {
-        if let Err(why) = loan.unused.measure(&volumes, &link, &told) {
+        if let Err(why) = loan.unused.measure(&volumes, &link, &history) {
             debug!(
                 "cannot measure the volumes on {}: {}",
                 link.name(),

@@ -14,7 +14,7 @@ use afield_link::resources::{Project, Volume, VolumeRequest};
 use afield_link::wire::presentable;
 use afield_text::{printable, shell_word};
 use afield_view::View;
-use afield_view::told::Told;
+use afield_view::notice_history::NoticeHistory;
 use afield_view::volumes::{hidden_directory, is_orphaned, project_of, warning};
 use tracing::debug;
 
@@ -23,16 +23,16 @@ use super::{Export, node_directories, unused_volumes};
 impl Export {
     /// Returns what a job with this `view` has to say about the node's directories.
     pub(crate) fn directory_notices(&self, view: &View, state: &Path) -> Vec<String> {
-        let (node, told) = (self.link.name(), &Told::new(state));
+        let (node, history) = (self.link.name(), &NoticeHistory::new(state));
         let mut notices = Vec::new();
         for directory in &view.resources.directories {
             let subject = format!("hidden {node} {}", directory.target().display());
             let message = node_directories::hidden_files(directory.target(), state);
-            notices.extend(told.news(&subject, Vec::from_iter(message)));
+            notices.extend(history.news(&subject, Vec::from_iter(message)));
         }
 
-        notices.extend(self.confinement.loan().unused.take_notice(told, node));
-        match self.claim_volumes(told) {
+        notices.extend(self.confinement.loan().unused.take_notice(history, node));
+        match self.claim_volumes(history) {
             Ok(more) => notices.extend(more),
             Err(error) => notices.push(format!(
                 "cannot tell for which directory the volumes on {node} were made: {}",
@@ -44,17 +44,17 @@ impl Export {
 
     /// Remembers a directory that a copy may have created. Returns a message if the one before was removed during the job.
     pub(crate) fn note_copies(&self, target: &Path, state: &Path) -> Option<String> {
-        let was_removed = target.exists() && self.note_hidden_directory(target, &Told::new(state));
+        let was_removed = target.exists() && self.note_hidden_directory(target, &NoticeHistory::new(state));
         was_removed.then(|| not_cleaned(target, self.link.name()))
     }
 
     /// Remembers the directory that home now has behind a volume. Returns whether the one before is gone.
-    fn note_hidden_directory(&self, target: &Path, told: &Told) -> bool {
+    fn note_hidden_directory(&self, target: &Path, history: &NoticeHistory) -> bool {
         let compare = || {
             let current = hidden_directory(target)?.map(|it| format!("{} {}", it.inode, it.birth_ns));
             let current = Vec::from_iter(current);
             let subject = format!("behind {} {}", self.link.name(), target.display());
-            let former = told.replace(&subject, &current).map_err(io::Error::other)?;
+            let former = history.replace(&subject, &current).map_err(io::Error::other)?;
             io::Result::Ok(!former.is_empty() && former != current)
         };
         compare().unwrap_or_else(|error| {
@@ -66,7 +66,7 @@ impl Export {
         })
     }
 
-    fn claim_volumes(&self, told: &Told) -> io::Result<Vec<String>> {
+    fn claim_volumes(&self, history: &NoticeHistory) -> io::Result<Vec<String>> {
         let (loan, resources) = (self.confinement.loan(), self.resources());
         let claims = resources
             .directories
@@ -76,7 +76,7 @@ impl Export {
             .collect::<io::Result<Vec<_>>>()?;
         let targets = claims.iter().map(|(target, _)| target);
         let removed: Vec<_> = targets
-            .filter(|target| self.note_hidden_directory(target.as_ref(), told))
+            .filter(|target| self.note_hidden_directory(target.as_ref(), history))
             .collect();
         if claims.is_empty() || loan.owns_volumes() && removed.is_empty() {
             return Ok(Vec::new());
@@ -113,7 +113,7 @@ impl Export {
             volumes.into_iter().filter(is_other).collect(),
             loan,
             &self.link,
-            told,
+            history,
         );
         Ok([warnings, news].concat())
     }

@@ -1,4 +1,4 @@
-//! Remembers what jobs have told the user about their directories, so that a repeated job does not say it again.
+//! Remembers the messages that jobs have shown about their directories, so that a repeated job does not show them again.
 //!
 //! Each line of the file has a subject, a tab and a value. If the file is lost or cannot be written, messages are repeated.
 
@@ -11,12 +11,12 @@ use afield_text::printable;
 const BYTES_MAX: usize = 128 << 10;
 
 #[derive(Debug, Clone)]
-pub struct Told(PathBuf);
+pub struct NoticeHistory(PathBuf);
 
-impl Told {
+impl NoticeHistory {
     /// `state` is the directory for state that outlasts a restart.
     pub fn new(state: &Path) -> Self {
-        Self(state.join("told"))
+        Self(state.join("notices"))
     }
 
     /// Returns the [printable] values that were last remembered for `subject`.
