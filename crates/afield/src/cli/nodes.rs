@@ -192,7 +192,7 @@ pub struct NodeVolumes {
     /// Delete the volume that jobs see at DIR, with all its files
     #[arg(long, value_name = "DIR", group = "action")]
     pub remove: Vec<PathBuf>,
-    /// Copy files, directories or the matches of a pattern from a volume to the same paths at home
+    /// Copy paths, or the matches of patterns, from a volume to home
     #[arg(long, value_name = "PATH", num_args = 1.., group = "action")]
     pub copy: Vec<PathBuf>,
     /// With --copy: also replace files that are newer at home
