@@ -9,7 +9,7 @@ use afield_proto::client;
 use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
-use afield_view::volumes::{is_orphaned, project_of};
+use afield_view::volumes::{is_abandoned, is_orphaned, project_of};
 use serde_json::json;
 
 use super::links::bytes;
@@ -82,9 +82,11 @@ impl<'a> Node<'a> {
     fn prune(&self, is_agreed: bool) -> Result<(), Failure> {
         let name = &self.node.name;
         let mut volumes = self.list()?;
-        volumes.retain(is_orphaned);
+        volumes.retain(is_abandoned);
         if volumes.is_empty() {
-            return output(&format!("every volume on node {name} still has its project\n"));
+            return output(&format!(
+                "no volume on node {name} has lost its project's directory\n"
+            ));
         }
 
         let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
@@ -98,7 +100,7 @@ impl<'a> Node<'a> {
             // The project may have returned while the question was open.
             Some(true) => volumes
                 .iter()
-                .filter(|volume| is_orphaned(volume))
+                .filter(|volume| is_abandoned(volume))
                 .try_for_each(|volume| self.remove(&volume.target)),
             Some(false) => output("nothing was deleted\n"),
             None => Err(Failure::internal(
@@ -230,7 +232,8 @@ fn table(volumes: &[Volume]) -> String {
         let problem = volume
             .problem
             .as_deref()
-            .or(is_orphaned(volume).then_some("its project has been removed, moved or replaced"))
+            .or(is_abandoned(volume).then_some("its project has been removed or moved"))
+            .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
             .map(|why| format!(" ({})", printable(why)));
         rows.push([
             bytes(volume.bytes),

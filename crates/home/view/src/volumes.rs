@@ -22,7 +22,7 @@ pub fn project_of(target: &Path) -> io::Result<Project> {
 /// Identifies home's own directory at a volume's path, if it has one.
 pub fn hidden_directory(target: &Path) -> io::Result<Option<Project>> {
     match identify(target, 0) {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        Err(error) if is_missing(&error) => Ok(None),
         result => result.map(Some),
     }
 }
@@ -56,9 +56,23 @@ pub fn is_orphaned(volume: &Volume) -> bool {
     volume.project.is_some_and(
         |recorded| match identify(volume.target.as_ref(), recorded.levels) {
             Ok(current) => current != recorded,
-            Err(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
+            Err(error) => is_missing(&error),
         },
     )
+}
+
+/// Returns whether no directory is at that path. Jobs may still be using a volume whose directory has only been replaced, as by a
+/// switch to a branch without it and back.
+pub fn is_abandoned(volume: &Volume) -> bool {
+    let find = |recorded: Project| identify(volume.target.as_ref(), recorded.levels);
+    volume
+        .project
+        .and_then(|recorded| find(recorded).err())
+        .is_some_and(|error| is_missing(&error))
+}
+
+fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 /// Returns the warning for the user of a volume that [is orphaned](is_orphaned).

@@ -97,6 +97,7 @@ impl Node for Server {
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
         afield_context::receipts::name_job(&self.supervisor.context, spawn.pid, &spawn.arguments.join(&b' '));
+        afield_intercept::removals::note_start(&self.supervisor, spawn.pid, &spawn.arguments);
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
 

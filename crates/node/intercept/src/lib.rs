@@ -106,7 +106,7 @@ pub mod queue_access;
 mod queues;
 mod receivers;
 pub mod refused_ports;
-mod removals;
+pub mod removals;
 mod rendezvous;
 pub mod segments;
 mod semaphores;

@@ -241,6 +241,16 @@ shared_memory() {
     equal "$(run cat $copy/result)" 42
 }
 
+changes_behind_a_volume() {
+    configure 'volumes = ["build"]' 'copy = ["build/*.h"]'
+    stay first
+    for change in 'run touch build/copied.h' 'rm -r build' 'mkdir -p build; touch build/own'; do
+        eval "$change"
+        equal "$(run sh -c 'uname -n; ls build' | xargs)" "$(cut -d' ' -f1 first) copied.h"
+    done
+    stop
+}
+
 language_server() {
     configure 'volumes = ["build"]'
     printf '#include "answer.h"\nint main(void) { return ANSWER; }\n' > main.c

@@ -2,8 +2,7 @@ afield node add box me@box --options priority=normal
 afield run --on box --node-volume v sh -c 'echo data >v/file'
 mv bin/ssh bin/login
 printf '#!/bin/sh\nuntil [ -e %s/open ]; do sleep 0.05; done; exec login "$@"\n' $PWD >bin/ssh
-printf '#!/bin/sh\nuntil [ -e %s/open ]; do sleep 0.05; done; exec %s "$@"\n' $PWD $(command -v tar) >bin/tar
-chmod +x bin/{ssh,tar}
+chmod +x bin/ssh
 
 # shows TEXT COMMAND: the command shows TEXT while the file `open` is missing, and erases it afterwards.
 shows() {
@@ -13,6 +12,11 @@ shows() {
     touch open; wait $terminal
     if grep -aP ' \(\d+ s\)(?!\r\e\[K)' screen; then exit 1; fi
 }
+
+# A copy waits for the lock on the record of copies.
+afield node volumes box --copy v/file
+flock "${XDG_STATE_HOME:-$HOME/.local/state}"/afield/copies/*.lock sh -c 'touch locked; until [ -e open ]; do sleep 0.05; done' &
+await test -e locked
 shows 'node box: copying from the volume.*' 'afield node volumes box --copy v/file'
 
 afield agent stop

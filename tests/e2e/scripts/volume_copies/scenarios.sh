@@ -231,6 +231,20 @@ busy() {
     expect "$(< v/model)" $'head\ntail'
 }
 
+open_at_home() {
+    approve ''
+    in_volume 'for name in runs.db runs.db-wal other; do echo node > $name; done'
+    mkdir v
+    for name in runs.db runs.db-wal; do echo home > v/$name; done
+
+    exec 3>> v/runs.db
+    refuses 'runs.db: a program at home has it open for writing' copy v --force
+    expect "$(cat v/{runs.db,runs.db-wal,other} | xargs)" 'home home node'
+    exec 3< v/runs.db
+    copy v --force
+    expect "$(cat v/{runs.db,runs.db-wal} | xargs)" 'node node'
+}
+
 journals() {
     approve ''
     cat > fill.py <<'END'

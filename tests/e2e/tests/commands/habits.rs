@@ -71,6 +71,6 @@ fn hints_fit_the_command() {
 
 #[test]
 fn slow_steps_are_shown_and_erased() {
-    require(&["script", "tar"]);
+    require(&["script", "flock"]);
     check(script!("habits/progress.sh"));
 }

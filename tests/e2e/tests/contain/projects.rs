@@ -50,3 +50,8 @@ fn a_language_server_sees_the_volumes() {
     require(&["clangd"]);
     scenario(Mode::EMBEDDED, "language_server");
 }
+
+#[test]
+fn jobs_join_although_home_has_changed_the_directory_behind_a_volume() {
+    scenario(Mode::EMBEDDED, "changes_behind_a_volume");
+}

@@ -75,3 +75,8 @@ fn a_database_never_meets_another_versions_journal() {
     require(&["python3"]);
     scenario(&["journals"]);
 }
+
+#[test]
+fn a_file_that_home_has_open_for_writing_is_skipped() {
+    scenario(&["open_at_home"]);
+}

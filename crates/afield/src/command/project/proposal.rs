@@ -9,11 +9,12 @@
 //! | Go | `~/.cache/go-build` | |
 //! | CMake, Autoconf | `build` | |
 //! | Gradle, Maven | `build` or `target` of each module | |
-//! | Python, uv | | `.venv`, `.tox`, `.nox` and `.mypy_cache`, if they are in use |
+//! | Python, uv | | `.tox` and `.nox`, if they are in use |
 //! | Node.js, pnpm | | `node_modules`, also of each package of a pnpm workspace |
 //!
 //! The caches of pytest and Ruff get neither. These tools write a `.gitignore` only into a directory that they have created. A volume
-//! would save a repeated pytest two waits, and `own` saves it none. mypy creates two files for each module that it reads.
+//! would save a repeated pytest two waits, and `own` saves it none. Editors run mypy, and any import at home writes bytecode to
+//! `.venv`, which would end a job that holds those directories.
 //!
 //! A comment in the file says why a directory is left out: git tracks files there, a makefile has a rule for it, or it seems to have
 //! sources.
@@ -82,6 +83,11 @@ const OWN: &str = "\
 # You promise that nothing else changes these directories during a job, so its changes there need not wait.
 own";
 
+const UV: &str = "
+# `.venv` is not among the directories of `own`, because Python on this machine writes its bytecode there.
+# While nothing here uses it, `afield run --own .venv uv sync` installs much faster.
+";
+
 const PORTS: &str = "
 # The ports of a job's servers that this machine can reach on its loopback.
 # publish = [8888]
@@ -123,6 +129,7 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         &editor_outputs::propose(root, volumes.iter().map(|(path, _)| path.as_str())),
         &list(OWN, &own),
         &omitted_own,
+        if has(&["uv.lock"]) { UV } else { "" },
         PORTS,
         crate::config::ports::AUTO_OFFER,
     ]
@@ -175,18 +182,8 @@ fn installed_trees(root: &Path) -> Vec<Entry> {
     let has = |names: &[&str]| has_any(root, names);
     let python = has(&PYTHON);
     let mut entries = applicable(&[
-        (
-            python && has(&["uv.lock", ".venv/pyvenv.cfg"]),
-            ".venv",
-            "Python's packages and their bytecode",
-        ),
         (has(&["tox.ini"]), ".tox", "tox's environments"),
         (python && has(&["noxfile.py"]), ".nox", "Nox's environments"),
-        (
-            python && has(&[".mypy_cache"]),
-            ".mypy_cache",
-            "mypy's cache; remove this line if your editor runs mypy",
-        ),
         (
             has(&["package.json", PNPM_WORKSPACE]),
             "node_modules",
@@ -347,8 +344,8 @@ mod tests {
         for (files, expected) in [
             ("Cargo.toml pyproject.toml", "target|"),
             ("setup.py .pytest_cache/x .ruff_cache/x", "|"),
-            ("uv.lock tox.ini .mypy_cache/x", "|.venv .tox .mypy_cache"),
-            ("requirements.txt .venv/pyvenv.cfg noxfile.py", "|.venv .nox"),
+            ("uv.lock tox.ini .mypy_cache/x", "|.tox"),
+            ("requirements.txt .venv/pyvenv.cfg noxfile.py", "|.nox"),
             ("package.json a/package.json", "|node_modules"),
             (
                 "package.json pnpm-workspace.yaml apps/a/package.json node_modules/b/package.json",

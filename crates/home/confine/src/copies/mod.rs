@@ -82,6 +82,10 @@ pub enum Cause {
     Newer,
     #[error("a job is writing it: copy it again once the job has closed it")]
     Busy,
+    #[error(
+        "a program at home has it open for writing, and would lose what it writes: end that program, and copy the file again"
+    )]
+    OpenAtHome,
     #[error("it belongs with {}, which was skipped", .0.display())]
     Companion(PathBuf),
     #[error(

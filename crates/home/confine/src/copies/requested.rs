@@ -3,14 +3,17 @@
 //! Nothing at home changes until the files of all volumes have been checked and have arrived. A database is known by the
 //! names of its journals, since an encrypted one has no signature.
 
+use std::cell::LazyCell;
+use std::collections::HashSet;
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use afield_link::copies::{Entry, EntryKind, Selection};
+use afield_linux::proc::Census;
 use afield_patterns::{JOURNALS, family_of};
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, AtFlags, CWD, StatxFlags, access, makedev, statx};
 
 use super::listing::{Checked, Entries};
 use super::record::{FILES_MAX, Locked, Version, is_copy};
@@ -87,6 +90,18 @@ fn new_stage<'a>(home: Destination<'a>, volume: &'a Path) -> io::Result<Stage<'a
     Stage::new(home, volume, parent.join(draft_name()?))
 }
 
+/// Returns the device and inode numbers of the files that the user's processes have open for writing.
+fn written_files() -> HashSet<(u64, u64)> {
+    let census = Census::of_machine(|_| true);
+    let writing = census.references.iter().filter(|open| open.access().writes);
+    // A descriptor may have been closed since, and its file system's server may be down.
+    let statuses =
+        writing.flat_map(|open| statx(CWD, open.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
+    statuses
+        .map(|it| (makedev(it.stx_dev_major, it.stx_dev_minor), it.stx_ino))
+        .collect()
+}
+
 fn nearest_existing(path: &Path) -> &Path {
     let exists = |above: &&Path| above.symlink_metadata().is_ok();
     path.ancestors().find(exists).unwrap_or(path)
@@ -151,9 +166,16 @@ impl<'a> Plan<'a> {
     fn check(&mut self) -> Result<(), CopyError> {
         no_follow::directory(nearest_existing(self.volume)).map_err(at(self.volume))?;
 
+        // The writer would continue in a file without a name.
+        let written = LazyCell::new(written_files);
+        let is_open = |member: &Path| {
+            let old = place(self.volume, member).symlink_metadata();
+            old.is_ok_and(|old| written.contains(&(old.dev(), old.ino())))
+        };
         for (member, entry) in &self.entries {
             if entry.kind != EntryKind::Directory
-                && let Some(cause) = self.mixes_versions(member)
+                && let Some(cause) =
+                    (self.mixes_versions(member)).or_else(|| is_open(member).then_some(Cause::OpenAtHome))
             {
                 self.skipped.insert(member.clone(), cause);
             }

@@ -41,11 +41,12 @@ impl Stamp {
             Some((file.dev(), file.ino(), time.ok()))
         };
 
+        // The mount point itself is the node's, so a job can join others although home has made or removed that name.
         let paths = view
             .resources
             .directories
             .iter()
-            .flat_map(|it| it.target().ancestors());
+            .flat_map(|it| it.target().ancestors().skip(1));
         let cache = (!view.devices.is_empty()).then_some(Path::new(LINKER_CACHE));
         Self(paths.chain(cache).map(identify).collect())
     }

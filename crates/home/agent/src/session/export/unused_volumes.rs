@@ -10,7 +10,7 @@ use afield_proto::text::bytes;
 use afield_sync::Mutex;
 use afield_text::{printable, shell_word};
 use afield_view::notice_history::NoticeHistory;
-use afield_view::volumes::is_orphaned;
+use afield_view::volumes::is_abandoned;
 use tracing::debug;
 
 use super::loan::Loan;
@@ -50,7 +50,7 @@ impl UnusedVolumes {
     }
 
     fn measure(&self, volumes: &[Volume], link: &NodeLink, history: &NoticeHistory) -> Result<(), String> {
-        let is_unused = |volume: &&Volume| !volume.is_empty && is_orphaned(volume);
+        let is_unused = |volume: &&Volume| !volume.is_empty && is_abandoned(volume);
         let paths: Vec<String> = volumes.iter().filter(is_unused).map(path_of).collect();
         let mentioned = history.recall(&subject(link.name()));
         let examined = std::mem::replace(&mut self.0.lock().paths, paths.clone());
