@@ -97,6 +97,11 @@ impl Node for Server {
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
         afield_context::receipts::name_job(&self.supervisor.context, spawn.pid, &spawn.arguments.join(&b' '));
+        let is_vacant = self.supervisor.context.guests.lock().pids().is_empty();
+        if is_vacant {
+            self.supervisor.tree.client().forget_watches();
+        }
+
         afield_intercept::removals::note_start(&self.supervisor, spawn.pid, &spawn.arguments);
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });

@@ -251,6 +251,15 @@ changes_behind_a_volume() {
     stop
 }
 
+ended_watch() {
+    echo data > opened
+    run python3 -Sc 'import ctypes; c = ctypes.CDLL(None); assert c.inotify_add_watch(c.inotify_init(), b".", 0x20) > 0'
+    await is_idle
+    start python3 -Sc 'for _ in range(100): open("opened").read()'
+    count_waits /opened > count
+    (($(< count) > 0 && $(< count) < 10))
+}
+
 language_server() {
     configure 'volumes = ["build"]'
     printf '#include "answer.h"\nint main(void) { return ANSWER; }\n' > main.c

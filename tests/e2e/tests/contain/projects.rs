@@ -38,6 +38,7 @@ modes! {
     containers_are_listed_and_stopped: |mode| scenario(mode, "listing");
     the_last_job_keeps_shared_memory: |mode| scenario(mode, "shared_memory");
     calls_of_a_coding_agent_end_separately: |mode| scenario(mode, "agents_calls");
+    a_watch_for_opens_slows_no_later_job [remote]: |mode| scenario(mode, "ended_watch");
     gradle_is_warned_of_locks_elsewhere: |mode| scenario(mode, "gradle_locks");
     sccache_serves_later_jobs: |mode| {
         require(&["sccache", "cc"]);

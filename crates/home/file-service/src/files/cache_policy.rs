@@ -117,6 +117,11 @@ impl CachePolicy {
         self.watched.fetch_or(events, Ordering::AcqRel);
     }
 
+    /// Undoes [`watch`](Self::watch). Call when no guest is left, since a session can last all day.
+    pub fn forget_watches(&self) {
+        self.watched.store(0, Ordering::Release);
+    }
+
     /// Whether any guest has set up an `inotify` watch for one of `events`.
     pub(super) fn guests_watch(&self, events: u32) -> bool {
         self.watched.load(Ordering::Acquire) & events != 0

@@ -358,6 +358,11 @@ impl OpenFileCache {
         self.at_once = true;
     }
 
+    /// Undoes [`close_at_once`](Self::close_at_once).
+    pub fn keep_again(&mut self) {
+        self.at_once = false;
+    }
+
     /// Records that one open file has stopped using the cached file handle `home`. Returns the handle if it
     /// should now be closed at home.
     fn drop_reference(&mut self, home: u64) -> Option<HandleToClose> {

@@ -129,4 +129,9 @@ impl Client {
             self.caches.opens.close_at_once();
         }
     }
+
+    /// Lets unused files stay open again. Call when no guest is left that could have a watch.
+    pub fn forget_watches(&mut self) {
+        self.caches.opens.keep_again();
+    }
 }
