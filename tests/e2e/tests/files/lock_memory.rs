@@ -127,11 +127,17 @@ fn a_thread_comes_home_in_its_transaction_for_another_node() {
 fn jobs_of_one_node_share_a_store_and_outlast_visitors() {
     let mut scene = Scene::new("");
     for (kind, file) in STORES {
-        let first = scene.start_until(
-            &format!("$run --stay $store {kind} 5 +ready @opened 20 @go 5"),
+        let mut first = scene.start_until(
+            &format!("$run --stay $store {kind} 5 +ready @opened 20 +idle @go 5"),
             "ready",
         );
         scene.run(&format!("$run --stay $store {kind} +opened 20"));
+
+        // A visitor freezes the job, and only LMDB's robust mutex shows afield a moment at which the job holds no lock.
+        // With the other stores, a job that is frozen in a transaction is ended, and the visitor waits for its lock forever.
+        if kind != "Lmdb" {
+            first.until_output("idle");
+        }
         scene.run(&format!("$store {kind} 10"));
         if kind != "Berkeley" {
             let refused = scene
