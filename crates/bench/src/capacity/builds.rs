@@ -42,6 +42,13 @@ struct Build {
     placements: Placements,
 }
 
+/// The medians of a native build on the node's CPUs.
+#[derive(Clone, Copy)]
+pub struct NativeBuild {
+    pub seconds: f64,
+    pub cpu_seconds: f64,
+}
+
 impl Setup<'_> {
     /// Fills the caches, and returns the number of programs in a build.
     pub fn warm_up(&self) -> Result<usize, Failure> {
@@ -76,15 +83,20 @@ impl Setup<'_> {
         Ok(placements.on_node + placements.at_home)
     }
 
-    /// Returns the duration of a native build on the node's CPUs.
-    pub fn native_seconds(&self) -> Result<f64, Failure> {
+    pub fn native(&self) -> Result<NativeBuild, Failure> {
         let (node, user) = (&self.testbed.nodes[0], self.testbed.cluster.accounts.home);
-        let times = repeat(self.options.runs, || {
+        let runs = repeat(self.options.runs, || {
             let mut command = node.command_as(user, self.tree.build_tool())?;
             self.prepare(&mut command, "", self.jobs())?;
-            Ok(run(&mut command, None)?)
+            let (seconds, usage) = self.testbed.account(|| run(&mut command, None))?;
+            Ok((seconds, usage.node_cpu - usage.node_overhead.unwrap_or(0.0)))
         })?;
-        Ok(median(times))
+
+        let (seconds, cpu_seconds): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+        Ok(NativeBuild {
+            seconds: median(seconds),
+            cpu_seconds: median(cpu_seconds),
+        })
     }
 
     /// Measures the ways to run a build of `programs` programs under afield.
@@ -249,6 +261,7 @@ impl Setup<'_> {
             node_cpus: self.cpus,
             programs: placements.on_node,
             programs_at_home: placements.at_home,
+            native_ms: None,
             guests_ms: ms(guests),
             node_ms: usage.node_overhead.map(ms),
             home_ms: ms(home - placements.tool_cpu),

@@ -7,8 +7,8 @@ use super::serial::Part;
 use crate::spread::name;
 use crate::trips::Tool;
 
-pub const HEAD: &str = "                            measured, in ms of CPU time per program     projected              measured\n\
-                        run     ids      node CPUs  guests    node  share    home    tool   fills  alone  feeds    busy  of native";
+pub const HEAD: &str = "                            measured, in ms of CPU time per program                     projected              measured\n\
+                        run     ids      node CPUs  native  guests    node  share   extra    home    tool   fills  alone  feeds    busy  of native";
 
 /// Number of serial parts that are printed below a row.
 const PARTS_SHOWN: usize = 5;
@@ -40,6 +40,8 @@ pub struct Figure {
     pub programs: usize,
     /// The programs that stayed at home. Their time is deducted from home's, but is known only roughly.
     pub programs_at_home: usize,
+    /// A native build on the node's CPUs, with its build tool.
+    pub native_ms: Option<f64>,
     pub guests_ms: f64,
     /// afield's processes on the node.
     pub node_ms: Option<f64>,
@@ -63,19 +65,29 @@ pub struct Figure {
 }
 
 impl Figure {
+    /// Returns the CPU time beyond a native build's, without afield's at home, in percent. Unlike afield's own time on the
+    /// node, this includes what the guests pay for FUSE and ptrace.
+    fn extra_percent(&self) -> Option<f64> {
+        let total = self.guests_ms + self.node_ms? + self.tool_ms.unwrap_or(0.0);
+        Some(100.0 * (total / self.native_ms? - 1.0))
+    }
+
     pub fn rows(&self) -> String {
         let cell = |value: Option<f64>, digits: usize| {
             value.map_or("-".to_owned(), |value| format!("{value:.digits$}"))
         };
+        let percent = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.1}%"));
         let share = self.node_ms.map(|node| 100.0 * node / self.guests_ms);
         let mut rows = format!(
-            "{:<7} {:<8} {:>9} {:>7.1} {:>7} {:>6} {:>7.1} {:>7} {:>7} {:>6} {:>6.0} {:>7.1} {:>10}",
+            "{:<7} {:<8} {:>9} {:>7} {:>7.1} {:>7} {:>6} {:>7} {:>7.1} {:>7} {:>7} {:>6} {:>6.0} {:>7.1} {:>10}",
             format!("{:?}", self.run).to_lowercase(),
             self.ids.map_or("-".to_owned(), name),
             self.node_cpus,
+            cell(self.native_ms, 1),
             self.guests_ms,
             cell(self.node_ms, 1),
-            share.map_or("-".to_owned(), |share| format!("{share:.1}%")),
+            percent(share),
+            percent(self.extra_percent()),
             self.home_ms,
             cell(self.tool_ms, 1),
             cell(self.projected_fills, 0),

@@ -16,8 +16,10 @@
 //! | column | meaning |
 //! |---|---|
 //! | `ids` | Whether the node has subordinate ids. |
+//! | `native` | CPU time of a native build on the node's CPUs, with its build tool. |
 //! | `guests` | CPU time of the programs on the node, which includes the kernel's side of their FUSE requests and ptrace stops. |
 //! | `node`, `share` | CPU time of afield's processes on the node, and its ratio to `guests`. |
+//! | `extra` | How much `guests`, `node` and `tool` together exceed `native`. Unlike `share`, this includes what the guests themselves pay. |
 //! | `home`, `tool` | CPU time at home of afield, and of the build tool. For distcc and icecream, `home` is all of it. |
 //! | `serial` | The busiest parts that cannot run in parallel: threads of the daemons and of the job's first process, and locks. The pools `files` and `notify` count with a sixteenth of their time, as on a large node, and their locks as further parts. The locks of `notify` belong to one job, so they count only for `on`. Home's four `link` threads count with their mean; what they do one at a time is in the locks `reading the link`, `ordered frames` and `writing the link`. Time for which a lock's holder sleeps is not counted, beyond 20 µs. |
 //! | `fills` | `guests` divided by the busiest serial part. |
@@ -235,7 +237,7 @@ impl Plan<'_> {
             named => named.iter().map(|cpus| cpus.get()).collect(),
         };
         for (round, cpus) in sizes.into_iter().enumerate() {
-            let mut native_seconds = None;
+            let mut native = None;
             for (position, &ids) in options.capacity.ids.iter().enumerate() {
                 let testbed = &self.start(cpus, ids)?;
                 let usual = if options.spread.trial {
@@ -255,11 +257,12 @@ impl Plan<'_> {
 
                 let programs = setup.warm_up()?;
                 if position == 0 && self.peers.contains(&Contender::Native) {
-                    native_seconds = Some(setup.native_seconds()?);
+                    native = Some(setup.native()?);
                 }
                 for figure in setup.afield(programs)? {
                     report(Figure {
-                        native_seconds,
+                        native_seconds: native.map(|native| native.seconds),
+                        native_ms: native.map(|native| native.cpu_seconds * 1e3 / programs as f64),
                         ..figure
                     })?;
                 }

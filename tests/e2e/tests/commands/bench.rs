@@ -72,7 +72,7 @@ fn capacity() {
     let arena = Arena::new(mode);
     let mut job = arena.afield(&["bench", "capacity", "--json", "--trial"]);
     job.arguments
-        .extend(["--tools=gcc", "--cpus=1", "--contenders=afield"].map(Into::into));
+        .extend(["--tools=gcc", "--cpus=1", "--contenders=native,afield"].map(Into::into));
     job.timeout = Duration::from_secs(120);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
@@ -92,6 +92,7 @@ fn capacity() {
         assert!(parts.iter().any(|part| part["name"] == "tracer"), "{figure:#}");
         let busiest = parts[0]["ms"].as_f64().expect("a number");
         assert!((number("projected_fills") * busiest - number("guests_ms")).abs() < 0.01);
+        assert!(number("native_ms") > 0.0, "{figure:#}");
         assert!(number("projected_node_fills") >= number("projected_fills"));
     }
 }
