@@ -2,6 +2,7 @@
 //! command-line definition.
 
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use clap_complete::Shell;
 
@@ -72,17 +73,46 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
 
     text.push_str(&format!("{}/man[15]/afield*\n", manuals.display()));
     text.push_str(
-        "New shells complete `afield` (zsh: if its `fpath` has that directory). To lend this machine as a node whenever you are\n\
-         logged in: systemctl --user enable --now afield-node\n",
+        "\nIn new shells, Tab completes afield's commands. For zsh, add the directory above to `fpath`.\n\
+         To lend this machine to others while you are logged in, run: systemctl --user enable --now afield-node\n",
     );
-    if !places.share.starts_with("/usr") {
-        text.push_str(&format!(
-            "If `man afield` finds no page, have your shell set MANPATH=:{}\n",
-            manuals.display()
-        ));
-    }
+    text.push_str(&manual_advice(&manuals));
     output(&text)?;
     Ok(0)
+}
+
+/// Asks man whether it finds the pages in `manuals`, and says what to do if not. man derives its directories from
+/// `PATH`, so it misses `~/.local/share/man` unless `~/.local/bin` is in there.
+fn manual_advice(manuals: &Path) -> String {
+    let found = match Command::new("man")
+        .args(["-w", "afield"])
+        .stdin(Stdio::null())
+        .output()
+    {
+        Ok(output) => PathBuf::from(String::from_utf8_lossy(&output.stdout).trim_end()),
+        Err(error) => {
+            return format!(
+                "To read the manual pages, install man and run `afield setup` again (man: {}).\n",
+                error_text(&error)
+            );
+        }
+    };
+    let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    if resolved(&found).starts_with(resolved(manuals)) {
+        return "`man afield` shows the manual.\n".to_owned();
+    }
+
+    // If MANPATH is unset, these leave an empty entry, which stands for the system's directories.
+    let directory = manuals.to_string_lossy().replace('\'', r"'\''");
+    let shell = std::env::var_os("SHELL").map(PathBuf::from).unwrap_or_default();
+    let line = match shell.file_name().and_then(|name| name.to_str()) {
+        Some("fish") => format!("set -gx MANPATH '{directory}' \"$MANPATH\""),
+        _ => format!("export MANPATH='{directory}':\"${{MANPATH-}}\""),
+    };
+    format!(
+        "man does not search that directory yet. To make `man afield` work, run this line, and add it to your shell's\n\
+         startup file:\n\n    {line}\n"
+    )
 }
 
 fn files(places: &InstallDirs) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {

@@ -468,6 +468,21 @@ finish_job
 }
 
 #[test]
+fn setup_prints_the_line_that_makes_man_work() {
+    require(&["man"]);
+    check(
+        r#"
+unset MANPATH
+line=$(SHELL=/bin/bash afield setup --prefix "it's here" | grep '^ *export MANPATH=')
+eval "$line"
+test "$(man -w afield)" -ef "it's here/share/man/man1/afield.1"
+man -w afield-config
+says '`man afield` shows the manual' afield setup --prefix "it's here"
+"#,
+    );
+}
+
+#[test]
 fn problems_are_explained() {
     check(
         r#"
