@@ -37,7 +37,7 @@ pub static VERSION: LazyLock<String> = LazyLock::new(|| {
     }
 });
 
-/// Run an unmodified program's computing on another machine
+/// Run programs on another machine's CPUs, with this machine's files and software
 #[derive(Debug, Parser)]
 #[command(name = "afield", version = VERSION.as_str(), max_term_width = 100)]
 pub struct Cli {
@@ -60,20 +60,20 @@ pub struct Common {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a command with its computing on a node
+    /// Run a command on a node, while its files and terminal stay here
     Run(Box<Run>),
     /// Open your shell on a node, with your files
     Shell(Shell),
-    /// Propose, show or approve a project's afield.toml
+    /// Save a project's options in afield.toml, or approve that file
     Init(Init),
-    /// List processes on nodes
+    /// List your processes on nodes
     Ps(Ps),
-    /// End all jobs and daemons in a container
+    /// End everything that runs in a project's container
     Stop {
         /// One of its jobs, from `afield ps` [default: the containers of the current project]
         pid: Option<Pid>,
     },
-    /// Move a running process to a node, or home
+    /// Move a running process to a node, or back to this machine
     Move(Move),
     /// Save a running process to a file
     Checkpoint(checkpoint::Checkpoint),
@@ -82,7 +82,7 @@ pub enum Command {
     /// Resume a job that has lost its node from its last checkpoint
     #[command(hide = true, name = afield_proto::checkpoint::RESUME_SUBCOMMAND)]
     ResumeJob(checkpoint::ResumeJob),
-    /// Pause a process and its descendants, without its parent seeing a stop
+    /// Pause a process and its descendants, unnoticed by its parent
     Freeze {
         /// The process, on a node or at home
         pid: Pid,
@@ -95,11 +95,11 @@ pub enum Command {
         /// The process that was frozen
         pid: Pid,
     },
-    /// Show why a process waits for home, or a program goes to a node
+    /// Show why a job is slow, or why a program was sent to a node
     Explain(Explain),
     /// List, keep or discard the file changes of `run --scratch`
     Changes(Changes),
-    /// List or copy the writes that a node could not deliver
+    /// Recover what a job wrote while this machine was out of reach
     Recover(Recover),
     /// Run a command while it holds a lock
     Lock(Lock),
@@ -109,13 +109,13 @@ pub enum Command {
     Mail(Mail),
     /// Register and find services
     Name(Name),
-    /// Show the event log in causal order
+    /// Show where programs have run, and why
     Log(Log),
     /// Watch nodes and the processes on them
     Top,
     /// List nodes with their load
     Nodes(Nodes),
-    /// Show what afield stores at home and on nodes, and how to free it
+    /// Show the disk space that afield uses, and how to free it
     Storage {
         /// The nodes to include
         #[arg(value_name = "NODE")]
@@ -126,9 +126,9 @@ pub enum Command {
     },
     /// List or change queued jobs
     Queue(Queue),
-    /// Add, change or remove a node; without a command, lend this machine's CPUs
+    /// Add, change or remove a node, or lend this machine as one
     Node(Node),
-    /// The home daemon (started on demand)
+    /// Stop or inspect afield's background process on this machine
     Agent(Agent),
     /// Show this machine's key
     Key(Key),
@@ -194,7 +194,7 @@ pub enum Command {
     },
     /// Show the configuration
     Config(Config),
-    /// Install shell completions, manual pages, and a systemd unit for a node
+    /// Install shell completions, manual pages and a systemd unit
     Setup(Setup),
     /// Show the version
     Version,
@@ -203,51 +203,63 @@ pub enum Command {
 #[derive(Debug, Default, Args)]
 #[command(
     override_usage = "afield run [OPTIONS] [--] COMMAND [ARGUMENT]...",
-    after_help = "Files, descriptors, identity and (without --contain) pid and terminal stay on this machine.\n\
-                  Exit status: the command's; 125 if afield itself fails, 126 if the command cannot be\n\
-                  executed, 127 if it is not found. `man afield-run` explains the ways to run."
+    after_help = "Examples:\n  \
+                  afield run pytest                    # on your default node\n  \
+                  afield run --on big xz -9 data.tar   # on the node named big\n  \
+                  afield run --spread make -j16        # with the CPUs of all machines\n\n\
+                  `afield run --help` lists all options, and `man afield-run` explains them.",
+    after_long_help = "This machine is the job's home, and the one that it computes on is a node. afield exits with \
+                       the command's status, or with 125 if afield itself fails, 126 if the command cannot be \
+                       executed, and 127 if it is not found. `man afield-run` explains the ways to run."
 )]
 pub struct Run {
-    /// A saved node, `any`, `embedded`, `home`, USER@HOST; A,B with --spread
+    /// Run on this saved node, or on USER@HOST
+    ///
+    /// `any` picks the saved node with the most free CPUs, `embedded` is a node on this machine, and `home` runs the
+    /// command natively. With --spread, name the nodes to use, as in `--on big,lab`.
     #[arg(long, value_name = "NODE")]
     pub on: Option<String>,
-    /// Run the command here and its subprocesses on nodes with free CPUs
+    /// Send subprocesses to all machines with free CPUs
+    ///
+    /// The command itself starts on this machine. Use this for builds and for pools of worker processes.
     #[arg(long)]
     pub spread: bool,
-    /// With --spread: the CPU count for nproc, ninja, Pool() and the like [default: all machines']
+    /// With --spread: the number of CPUs that nproc, ninja or Pool() see [default: those of all machines]
     #[arg(long, value_name = "N|off", hide_short_help = true)]
     pub jobs: Option<afield_supervisor::Jobs>,
-    /// Wait for capacity at home or on a node, showing the queue position
+    /// Wait until a machine has a free CPU, and run there
     #[arg(long)]
     pub queue: bool,
     /// Queue priority; higher values start first [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true, hide_short_help = true)]
     pub priority: Option<i32>,
-    /// Never move home automatically; system calls that require a move fail
-    #[arg(long, conflicts_with = "spread")]
+    /// Keep the job on its node. A system call that only this machine can execute, such as `mount`, then fails instead
+    /// of moving the process here
+    #[arg(long, conflicts_with = "spread", hide_short_help = true)]
     pub stay: bool,
-    /// Nothing else changes DIR meanwhile, so changes there need not wait for home
+    /// Promise that only this job changes DIR while it runs. It can then create files there much faster, as in
+    /// `--own node_modules npm ci`
     #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::DirPath, hide_short_help = true)]
     pub own: Vec<String>,
     /// Ignore the project's afield.toml
-    #[arg(long, hide_short_help = true)]
+    #[arg(long)]
     pub no_project: bool,
-    /// Run at home if the node is down when the job starts
+    /// Run on this machine if the node is down when the job starts
     #[arg(long, hide_short_help = true)]
     pub fallback: bool,
     /// If the node is lost, run the job again elsewhere, at most N times
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", hide_short_help = true)]
     pub retry: Option<u32>,
-    /// Let the job exit with status 0 although it has lost a process with a node
+    /// Let the job exit with status 0 even if some of its processes were on a node that has failed
     #[arg(long, hide_short_help = true)]
     pub allow_lost_workers: bool,
-    /// Keep common libraries to the CPU features that all machines have
-    #[arg(long)]
+    /// Make common libraries use only the CPU features that all machines have, so that the job can move between them
+    #[arg(long, hide_short_help = true)]
     pub portable: bool,
     #[command(flatten)]
     pub periodic: checkpoint::Periodic,
-    /// Report system calls unsupported on a node, once each
-    #[arg(short, long)]
+    /// Report each system call that the job makes and that does not work on a node
+    #[arg(short, long, hide_short_help = true)]
     pub verbose: bool,
     #[command(flatten)]
     pub contain: ContainArguments,
@@ -262,8 +274,8 @@ pub struct Run {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Runs $SHELL as `afield run --contain` would, with the options of the project's afield.toml.\n\
-                  AFIELD_NODE has the node's name, and bash, zsh and fish show it before the prompt."
+    after_help = "The shell is your $SHELL, in a container on the node, with the options of the project's afield.toml. \
+                  bash, zsh and fish show the node's name before the prompt, and scripts find it in AFIELD_NODE."
 )]
 pub struct Shell {
     /// A saved node, `any`, `embedded` or USER@HOST [default: the default node]
@@ -279,14 +291,15 @@ pub struct Shell {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The process pauses briefly and resumes on the target; its files, terminal, connections and\n\
-                  children are unaffected. If the move fails before then, or on Ctrl-C, it continues where it\n\
-                  was, and the message says why."
+    after_help = "The process pauses briefly and resumes on the target. Its files, terminal, connections and children \
+                  are unaffected. If the move fails or you press Ctrl-C, the process continues where it was.\n\n\
+                  On Ubuntu and Arch, a process that was started without afield can move only after \
+                  `sudo sysctl kernel.yama.ptrace_scope=0`."
 )]
 pub struct Move {
-    /// Process to move; need not be started by afield
+    /// The process to move
     pub pid: Pid,
-    /// `home`, `embedded`, a trusted node, or `ssh://[USER@]HOST`
+    /// A saved node, USER@HOST, `embedded`, or `home` for this machine
     #[arg(value_name = "NODE")]
     pub to: String,
     /// Also move its descendants
@@ -295,15 +308,16 @@ pub struct Move {
     /// Move its whole job
     #[arg(long)]
     pub job: bool,
-    /// Move despite missing CPU features that are unused, or new device numbers
+    /// Move even if the target lacks unused CPU features, or device numbers change
     #[arg(long)]
     pub force: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Shows the nearest afield.toml in or above this directory, or else writes one here. It applies\n\
-                  to `afield run` only after you have approved its exact contents."
+    after_help = "If there is no afield.toml in or above this directory, this writes one that suits the project. It then \
+                  explains the file and asks for your approval. Jobs ignore the file until you have approved it, and \
+                  again after each change, because it may come from someone else."
 )]
 pub struct Init {
     /// Approve the file without asking
@@ -326,9 +340,9 @@ pub struct Ps {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Shows round trips to home by cause, for the process and its whole job, also if it has recently\n\
-                  ended. Without an argument, shows the recorded resource usage of programs, which\n\
-                  `run --spread` uses to place them."
+    after_help = "For a process that runs or has recently ended, this shows how often its job has waited for this \
+                  machine, and for what. Without an argument, it shows the CPU time and memory that each program has \
+                  used, which `run --spread` needs to choose a machine for it."
 )]
 pub struct Explain {
     /// Process ID, as listed by `afield ps`, or a program's name for its latest run
@@ -422,7 +436,7 @@ pub struct Node {
     pub listen: Option<String>,
     #[command(flatten)]
     pub invitation: nodes::Invite,
-    /// Serve shared locks, mail and names to homes (their `--at`)
+    /// Serve the locks, mailboxes and names that other machines use with --at
     #[arg(long)]
     pub share: bool,
     /// Time that guests get to leave after SIGTERM [default: 20]
@@ -481,7 +495,7 @@ pub enum NodeCommand {
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "`afield run` starts the agent on demand; it exits after a long idle period."
+    after_help = "The agent serves your files to nodes. `afield run` starts it, and it exits after a long idle period."
 )]
 pub struct Agent {
     #[command(subcommand)]
@@ -712,9 +726,15 @@ mod tests {
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
             // The top-level help needs a line for each command.
-            let most = if page.is_empty() { 58 } else { 24 };
+            let most = if page.is_empty() { 60 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
-            assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
+            // The two pages that are read most also fit the narrowest terminal.
+            let width = if page.is_empty() || page == ["run"] {
+                80
+            } else {
+                100
+            };
+            assert!(text.lines().all(|line| line.chars().count() <= width), "{text}");
         }
     }
 }

@@ -61,10 +61,10 @@ pub struct Restore {
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct Periodic {
-    /// Save the job every TIME (10m); resume it if its node is lost
+    /// Save the job at this interval, such as 10m, and resume it from there if its node is lost
     #[arg(long, value_name = "TIME", value_parser = interval, hide_short_help = true)]
     pub checkpoint_every: Option<Duration>,
-    /// Save it to FILE, which stays when the job ends
+    /// With --checkpoint-every: save the job to FILE, which stays when the job ends
     #[arg(
         long,
         value_name = "FILE",

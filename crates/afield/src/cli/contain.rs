@@ -9,13 +9,17 @@ use crate::config::ports::{Port, Publish};
 
 #[derive(Debug, Default, Clone, PartialEq, Args)]
 pub struct ContainArguments {
-    /// Keep only files and the outside network at home, which is much faster
+    /// Run in a container on the node; faster for tests
+    ///
+    /// The container has your files, but its own processes, localhost and TMPDIR, so the job waits for this machine
+    /// much less often. It cannot move to another machine.
     #[arg(long)]
     pub contain: bool,
     /// The directory of the project whose container the job joins. Only its `afield.toml` sets this.
     #[arg(skip)]
     pub project: Option<std::path::PathBuf>,
-    /// Make the contained job's TCP port reachable on home's loopback; `auto` does so for all its servers
+    /// Make a TCP port of the container reachable on this machine's localhost, like Docker's -p. `auto` does so for
+    /// all of the job's servers
     #[arg(
         long,
         value_name = "[HOME:]JOB",
@@ -23,7 +27,7 @@ pub struct ContainArguments {
         hide_short_help = true
     )]
     pub publish: Vec<Publish>,
-    /// Let the contained job reach this port of home's loopback
+    /// Let the container reach this port of this machine's localhost, such as a database's
     #[arg(
         long,
         value_name = "HOME[:JOB]",

@@ -57,7 +57,7 @@ pub enum NodeListCommand {
 
 #[derive(Debug, Clone, Args)]
 pub struct NodeAdd {
-    /// Name for `run --on NAME`, or `'lab[01-20]'`; alone, `[USER@]HOST` to log in to
+    /// `[USER@]HOST` to log in to, or a name for ADDRESS; `'lab[01-20]'` adds several
     #[arg(
         required_unless_present = "from",
         default_value = "",
@@ -79,7 +79,7 @@ pub struct NodeAdd {
     /// Show this directory of the node to every job that starts there
     #[arg(long, value_name = "NODE_PATH[:PATH][:ro]", hide_short_help = true)]
     pub node_dir: Vec<String>,
-    /// Priority and limits of your guests there, such as priority=normal,cpus=4
+    /// Priority and limits of your jobs there, such as priority=normal,cpus=4
     #[arg(long, value_name = "OPTIONS")]
     pub options: Option<String>,
     /// Number of nodes that COMMAND can provide [default: 1]

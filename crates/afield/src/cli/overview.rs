@@ -28,9 +28,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 const EXAMPLES: &str = "  \
-  afield node add you@big               # any machine that you can log in to
-  afield run --on big xz -9 data.tar    # compute there; files stay here
-  afield run --spread make -j16         # build with the CPUs of all machines";
+  afield node add you@big   # once: add a machine that you log in to with ssh
+  afield init               # once in each project: save options that suit it
+  afield run pytest         # compute there, with the files that are here
+  afield shell              # type several commands there";
 
 /// Returns each heading with its subcommands of `root`.
 pub fn groups(root: &clap::Command) -> impl Iterator<Item = (&'static str, Vec<&clap::Command>)> {
@@ -46,7 +47,9 @@ pub fn definition() -> clap::Command {
     let root = Cli::command();
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
 
-    let mut page = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    let mut page =
+        "{about}\nThis machine is called home, and the other one a node.\n\n{usage-heading} {usage}\n"
+            .to_owned();
     for (heading, commands) in groups(&root) {
         page += &format!("\n{header}{heading}:{header:#}\n");
         for command in commands {
@@ -57,7 +60,7 @@ pub fn definition() -> clap::Command {
 
     page += &format!(
         "\n{header}Options:{header:#}\n{{options}}\n\n\
-         `afield help COMMAND` lists a command's options; `man afield-run` explains the ways to run.\n\n\
+         `afield help COMMAND` lists a command's options, and `man afield` says more.\n\n\
          {header}Examples:{header:#}\n{EXAMPLES}"
     );
     root.help_template(page)
@@ -87,7 +90,7 @@ mod tests {
         );
 
         let examples = help.split_once("\nExamples:\n").unwrap().1;
-        assert_eq!(examples.lines().count(), 3);
+        assert_eq!(examples.lines().count(), 4);
         for line in examples.lines() {
             let words = line.split_whitespace().take_while(|word| *word != "#");
             definition().try_get_matches_from(words).unwrap();

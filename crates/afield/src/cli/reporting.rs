@@ -12,7 +12,7 @@ use crate::failure::{Failure, error_text};
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct ReportOptions {
-    /// No status line, summary or note on where the job runs
+    /// Print no status line, summary or notes
     #[arg(short, long)]
     pub quiet: bool,
     /// Print where the job ran; the default with --spread on a terminal

@@ -7,7 +7,8 @@ use clap::Args;
 
 #[derive(Debug, Default, Clone, PartialEq, Args)]
 pub struct ResourceOptions {
-    /// Show a directory of the node, at PATH if given; `none` omits the node's saved ones
+    /// Let the job use a directory of the node, at PATH if that is given. `none` leaves out the directories that are
+    /// saved with the node
     #[arg(
         long,
         value_name = "NODE_PATH[:PATH][:ro]",
@@ -23,7 +24,7 @@ pub struct ResourceOptions {
         hide_short_help = true
     )]
     pub node_volume: Vec<PathBuf>,
-    /// Make outgoing TCP connections from the node
+    /// Make outgoing TCP connections from the node, instead of through this machine
     #[arg(long, help_heading = "Data on the node", hide_short_help = true)]
     pub node_network: bool,
     /// The files that a project's `copy` selects. No option sets this.

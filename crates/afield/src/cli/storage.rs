@@ -7,7 +7,7 @@ use clap::Args;
 
 #[derive(Debug, Default, Clone, PartialEq, Args)]
 pub struct StorageOptions {
-    /// Hold back all file changes, or those below PATH; see `afield changes`
+    /// Hold back the job's changes to files, or to those below PATH, until you apply them with `afield changes`
     #[arg(long, value_name = "PATH", help_heading = "Layers", hide_short_help = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "/")]
     pub scratch: Vec<PathBuf>,

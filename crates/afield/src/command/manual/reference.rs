@@ -68,7 +68,11 @@ fn section(command: &Command, words: &str, parent: Option<&Command>) -> String {
         table("argument", arguments.iter().map(|argument| row(argument))),
     ];
     parts.extend(arguments.iter().map(|argument| values(argument)));
-    parts.push(command.get_after_help().unwrap_or_default().to_string());
+    parts.push(
+        (command.get_after_long_help().or(command.get_after_help()))
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+    );
     parts.push(text.description.trim().to_owned());
     if !text.examples.is_empty() {
         parts.push(format!("### Examples\n{}", text.examples.trim_end()));
@@ -88,7 +92,11 @@ fn row(argument: &Arg) -> (String, String) {
         .chain([argument.to_string()])
         .collect();
 
-    let mut help = argument.get_help().unwrap_or_default().to_string();
+    let help = argument
+        .get_long_help()
+        .or(argument.get_help())
+        .unwrap_or_default();
+    let mut help = help.to_string().replace("\n\n", ". ");
     if let [default] = argument.get_default_values()
         && argument.get_action().takes_values()
     {
