@@ -15,7 +15,7 @@ const TEST_PROJECT_VARIABLE: &str = "AFIELD_TEST_PROJECT";
 pub fn check(arguments: &ContainArguments) -> Result<(), Failure> {
     if !arguments.contain && *arguments != ContainArguments::default() {
         return Err(Failure::internal(
-            "--publish and --home-port need --contain: other jobs use home's loopback anyway",
+            "--publish and --home-port need --contain: without it, a job already shares localhost with this machine",
         ));
     }
 

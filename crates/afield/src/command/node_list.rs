@@ -68,7 +68,9 @@ fn ask_about_priority(choices: &mut [NodeAdd], settings: &Settings) -> Result<()
     };
 
     if agrees(
-        &format!("{question} If not, jobs get only idle time there."),
+        &format!(
+            "{question} If not, jobs get only idle time there: they run when no other program needs the CPUs."
+        ),
         false,
     )? {
         for choice in open {
@@ -155,7 +157,7 @@ fn add_one(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
     if let Some(Err(why)) = test_job::run(std::slice::from_ref(&first), true, &interruptions, options).pop() {
         if is_invited {
             return Err(Failure::internal(format!(
-                "node `{name}` was added, but {why}; it needs no new invitation once that is fixed"
+                "node `{name}` was added, but {why}; once that is fixed, you can use the node without a new invitation"
             )));
         }
         edit::remove_node(file, name, false)?;

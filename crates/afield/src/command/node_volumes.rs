@@ -85,14 +85,15 @@ impl<'a> Node<'a> {
         volumes.retain(is_abandoned);
         if volumes.is_empty() {
             return output(&format!(
-                "no volume on node {name} has lost its project's directory\n"
+                "nothing to delete: no volume on node {name} belongs to a project that has been removed or moved\n"
             ));
         }
 
         let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
         output(&format!("{}{} in all\n", table(&volumes), bytes(total)))?;
         let question = format!(
-            "A project also seems to be gone if its disk is not mounted, or if it is on another machine with your key.\n\
+            "A project may still exist if its disk is not mounted, or if it is on another machine that uses \
+             your afield key.\n\
              Delete these volumes from node {name}?"
         );
         let answer = if is_agreed { Some(true) } else { ask(&question)? };

@@ -196,8 +196,13 @@ fn note_local(reports: &ReportOptions, settings: &Settings, options: &Options) {
         && settings.spread_nodes().is_ok_and(|nodes| !nodes.is_empty())
     {
         afield_proto::print_notice(match options.is_shell {
-            true => "computing on this machine; use a saved node with `afield shell NAME`",
-            false => "computing on this machine; use a saved node with `--on any`, `--on NAME` or `--spread`",
+            true => {
+                "computing on this machine, because no node was chosen; use a saved node with `afield shell NAME`"
+            }
+            false => {
+                "computing on this machine, because no node was chosen; use a saved node with \
+                 `--on any`, `--on NAME` or `--spread`"
+            }
         });
     }
 }
@@ -223,7 +228,7 @@ fn holdings(settings: &Settings) -> Result<Holdings, Failure> {
             Err(_) if !matches!(settings.own.source, Source::Option(_)) => {}
             Err(error) => {
                 return Err(Failure::internal(format!(
-                    "--own {name}: {error}; name one that only this job changes"
+                    "--own {name}: {error}; name a directory that only this job changes"
                 )));
             }
         }

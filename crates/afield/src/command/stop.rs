@@ -29,7 +29,7 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
         None => of_project(&all)?,
     };
     if jobs.is_empty() {
-        return output("the project has no container\n").map(|()| 0);
+        return output("the project has no container running, so there is nothing to stop\n").map(|()| 0);
     }
 
     // A stopped process would not act on the first.
@@ -46,7 +46,8 @@ fn beside(pid: Pid, all: &[Process]) -> Result<HashSet<Pid>, Failure> {
     let is_named = |process: &&Process| process.is_contained && [process.pid, process.job].contains(&pid);
     let named = all.iter().find(is_named).ok_or_else(|| {
         Failure::internal(format!(
-            "{pid} is no contained job: take a pid from the first column of `afield ps`, or end any other job with `kill`"
+            "{pid} is not a job that runs in a container: take a pid from the first column of `afield ps`, \
+             or end any other job with `kill`"
         ))
     })?;
 
@@ -65,7 +66,7 @@ fn of_project(all: &[Process]) -> Result<HashSet<Pid>, Failure> {
         .map_err(|error| Failure::internal(format!("working directory: {}", error_text(&error))))?;
     let file = ProjectFile::find(&directory)?.ok_or_else(|| {
         Failure::internal(printable(&format!(
-            "there is no {NAME} in or above {}: name a contained job from `afield ps`",
+            "there is no {NAME} in or above {}: run this in a project, or name a contained job by its pid from `afield ps`",
             directory.display()
         )))
     })?;

@@ -163,7 +163,7 @@ fn report(selections: &[Selection], outcome: &Outcome) -> Result<(), Failure> {
     }
     for cause in &outcome.unrecorded {
         print_notice(printable(&format!(
-            "the copies will count as your own files: {cause}"
+            "afield could not record which files it has copied, so the copies will count as your own files: {cause}"
         )));
     }
 

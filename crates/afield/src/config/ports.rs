@@ -9,7 +9,7 @@ use serde::de::{self, Deserialize, Deserializer, SeqAccess, Unexpected, Visitor}
 
 /// The lines with which `afield init` offers [`Publish::Auto`].
 pub const AUTO_OFFER: &str = "
-# Makes a job's servers reachable on this machine's loopback, whatever their ports. Other local users can connect to them too.
+# Makes a job's servers reachable at localhost on this machine, whatever their ports. Other local users can connect to them too.
 # publish = \"auto\"
 ";
 
@@ -78,7 +78,7 @@ impl fmt::Display for Publish {
 /// Ports that cannot be used together.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    #[error("port {0} would lead in a circle")]
+    #[error("port {0} would be forwarded both to the job and back to this machine")]
     Circle(u16),
     #[error("home's port {0} cannot lead to two ports of the job")]
     Published(u16),

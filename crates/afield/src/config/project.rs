@@ -262,7 +262,7 @@ mod tests {
             ("publish = [0]", "1: `publish`: invalid value"),
             (
                 "contain = true\npublish = [1]\nhome_ports = [1]",
-                "3: `home_ports`: port 1 would lead in a circle",
+                "3: `home_ports`: port 1 would be forwarded both to the job and back to this machine",
             ),
             ("publish = 'auto'", "1: `publish`: only with"),
             ("publish = 'all'", "1: `publish`: invalid value"),

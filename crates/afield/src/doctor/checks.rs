@@ -120,8 +120,8 @@ pub fn all(settings: &Settings) -> Vec<Check> {
                 Role::Home,
                 "moving and freezing any process (Yama)",
                 ptrace_scope,
-                "run `sudo sysctl kernel.yama.ptrace_scope=0`; if it is 1, starting a program with \
-                 `afield run --on home` is enough",
+                "run `sudo sysctl kernel.yama.ptrace_scope=0`; if that setting is 1, you can instead start \
+                 the programs that you want to move with `afield run --on home`",
             )
         },
         Check {
@@ -267,7 +267,9 @@ fn kernel(found: Result<(), features::Missing>) -> Verdict {
 fn ptrace_scope() -> Verdict {
     match Scope::current() {
         Scope::All => Ok(String::new()),
-        Scope::Descendants => Err("only those that afield started, and their descendants".to_owned()),
+        Scope::Descendants => {
+            Err("this works only for processes that afield started, and their descendants".to_owned())
+        }
         Scope::Nobody => Err("no process can be traced".to_owned()),
     }
 }
@@ -637,7 +639,7 @@ fn id_ranges() -> Verdict {
             owner == Some(uid.as_str()) || (user.is_some() && owner == user.as_deref())
         });
         if !has_line {
-            return Err(format!("no line for you in {file}"));
+            return Err(format!("{file} has no line for your user"));
         }
     }
     Ok(String::new())

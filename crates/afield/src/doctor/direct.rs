@@ -64,7 +64,7 @@ impl Report {
             result: match unused.is_empty() {
                 true => Ok(used.join(", ")),
                 false => Err(format!(
-                    "it also mounts {}, but gets the data from home",
+                    "the node also mounts {}, but gets the data from home instead of reading it directly",
                     unused.join(", ")
                 )),
             },

@@ -362,8 +362,9 @@ fn diagnose_attach_failure(pid: Pid) -> Refusal {
     Refusal::NotAllowed {
         why: match scope.trim() {
             "1" => {
-                "kernel.yama.ptrace_scope is 1, so it or a living ancestor must have been started by afield, and have no \
-                 seccomp filter; start it with `afield run --on home`, or run `sudo sysctl kernel.yama.ptrace_scope=0`"
+                "kernel.yama.ptrace_scope is 1, so afield may take control of a process only if that \
+                 process, or a living ancestor of it, was started by afield and has no seccomp filter; \
+                 start the program with `afield run --on home`, or run `sudo sysctl kernel.yama.ptrace_scope=0`"
             }
             "2" | "3" => "this system lets only administrators stop processes (kernel.yama.ptrace_scope)",
             _ => "it belongs to another user, or has more privileges than you",

@@ -221,10 +221,10 @@ listing() {
     equal "$(ps_json 'sorted([port for member in it["processes"] for port in member["ports"]] for it in jobs)')" '[[], [7001], [7005]]'
     equal "$(ps_json '{it["container"]["project"] for it in jobs if it["container"]}')" "{'$PWD'}"
 
-    fails 125 'no contained job' afield stop $$
+    fails 125 'not a job that runs in a container' afield stop $$
     afield stop $shared; ends_with 143 $shared
     equal "$(ps_json '[it["pid"] for it in jobs]')" "[$job]"
-    equal "$(afield stop)" 'the project has no container'
+    equal "$(afield stop)" 'the project has no container running, so there is nothing to stop'
     afield stop $job; ends_with 143 $job
     fails 125 'no afield.toml' env -C / afield stop
     is_idle

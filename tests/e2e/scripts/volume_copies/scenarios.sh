@@ -129,7 +129,7 @@ stopped() {
     status=0
     wait $job || status=$?
     expect $status 7
-    grep -q 'the session has ended' "$said"
+    grep -q 'the connection to the node has ended' "$said"
 
     echo > ../unlock
     run true

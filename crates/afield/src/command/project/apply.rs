@@ -112,7 +112,9 @@ impl Merger<'_> {
         }
 
         if !self.is_own {
-            self.warn("ignored, because this worktree needs its own: run `afield init` here");
+            self.warn(
+                "ignored, because this worktree needs its own copy of the file: run `afield init` here",
+            );
             return Ok(());
         }
 
@@ -121,7 +123,9 @@ impl Merger<'_> {
             (Approval::Outdated, _) => {
                 self.warn("has changed, and is ignored until you approve it with `afield init`")
             }
-            (Approval::Valid, Some(option)) => self.note(format!("ignored because of {option}")),
+            (Approval::Valid, Some(option)) => self.note(format!(
+                "ignored because of {option}, which cannot be combined with this file"
+            )),
             (Approval::Valid, None) => {
                 let project = self.file.parse()?;
                 if self.yields_to_fallback(&project)? {
@@ -195,7 +199,7 @@ impl Merger<'_> {
         if let Some(entry) = volumes.find(|entry| has_other_files(&self.path_of(entry), &self.settings.state))
         {
             self.note(format!(
-                "ignored because of --fallback, since home has its own files in `{}`",
+                "ignored because of --fallback, since home has its own files in `{}`, which a volume would hide",
                 entry.display()
             ));
             return Ok(true);
@@ -219,7 +223,7 @@ impl Merger<'_> {
         let target = target_of(&path);
         if target != path || !may_be_directory(&path) {
             self.note(format!(
-                "`{}` is left out: it has a symbolic link, or is no directory",
+                "`{}` is left out: its path has a symbolic link, or it is not a directory",
                 entry.display()
             ));
             return None;
@@ -233,7 +237,10 @@ impl Merger<'_> {
             return Ok(());
         }
         if resources::is_node_open(true, self.is_queued(), settings, &self.options)? {
-            self.note("the volumes are left out: each node has its own, so name one with `--on`");
+            self.note(
+                "the volumes are left out: each node has its own, and afield chooses the node for \
+                this job; to use them, name a node with `--on`",
+            );
             return Ok(());
         }
 

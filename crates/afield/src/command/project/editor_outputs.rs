@@ -12,7 +12,8 @@ const PROJECTS: [&str; 3] = ["CMakeLists.txt", "configure.ac", "meson.build"];
 const OTHER_VOLUMES: [&str; 2] = ["target", "node_modules"];
 
 const HEAD: &str = "
-# After each job, these files come home for your editor, unless you build in that directory here too.
+# After each job, afield copies these files from the volume to this machine, so that your editor finds them.
+# It does not if you also build in that directory on this machine.
 # CMake writes compile_commands.json if you configure with -DCMAKE_EXPORT_COMPILE_COMMANDS=ON.
 copy = [
 ";

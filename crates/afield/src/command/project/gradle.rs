@@ -46,8 +46,9 @@ pub fn warning(command: &[OsString], project: &Path, history: &NoticeHistory) ->
 
 fn first_use(directory: &Path) -> String {
     format!(
-        "this project's Gradle daemon will keep locks in {}, for which Gradle at home or in another worktree cannot ask it, \
-         and would time out; run `afield stop` here first, or give each its own GRADLE_USER_HOME",
+        "this project's Gradle daemon will keep locks in {}. Gradle at home or in another worktree cannot \
+         ask it to release them, and would time out; run `afield stop` here before you use Gradle there, or \
+         give each its own GRADLE_USER_HOME",
         directory.display()
     )
 }

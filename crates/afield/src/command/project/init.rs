@@ -46,7 +46,7 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     {
         file.set_approved(true, settings)?;
         output(&format!(
-            "{name} is approved; `afield run --no-project` ignores it\n"
+            "{name} is approved; to run a job without it, use `afield run --no-project`\n"
         ))
     } else {
         output(&format!(

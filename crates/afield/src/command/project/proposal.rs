@@ -69,30 +69,32 @@ const ENTRIES_MAX: usize = DIRECTORIES_MAX * 3 / 4;
 const HEAD: &str = "\
 # Options for `afield run` in this directory and below. After a change, approve them with `afield init`.
 
-# Jobs use this machine's files, but the node's pids, loopback and TMPDIR, so they seldom wait for this machine.
-# The project's jobs share those, so that they can use each other's servers. With `true`, each job has its own.
+# Run jobs in a container on the node. They use this machine's files, but have the container's pids, localhost
+# and TMPDIR, so they seldom wait for this machine. With `\"project\"`, all jobs of this project share one
+# container, and can use each other's servers. With `true`, each job gets its own.
 contain = \"project\"
 ";
 
 const VOLUMES: &str = "\
-# These directories stay on the node. They start empty, and hide the ones here.
-# `afield node volumes NODE --copy PATH` copies files from them.
+# These directories stay on the node. They start empty, and jobs see them instead of the ones on this machine.
+# `afield node volumes NODE --copy PATH` copies files from them to this machine.
 volumes";
 
 const OWN: &str = "\
-# You promise that nothing else changes these directories during a job, so its changes there need not wait.
+# You promise that no other program changes these directories while a job runs. The job can then create and
+# change files there without waiting for this machine each time.
 own";
 
 const UV: &str = "
-# `.venv` is not among the directories of `own`, because Python on this machine writes its bytecode there.
-# While nothing here uses it, `afield run --own .venv uv sync` installs much faster.
+# `.venv` is not listed in `own`, because Python on this machine writes its bytecode there.
+# While no program on this machine uses `.venv`, `afield run --own .venv uv sync` installs much faster.
 ";
 
 const PORTS: &str = "
-# The ports of a job's servers that this machine can reach on its loopback.
+# Make these ports of a job's servers reachable at localhost on this machine, like `docker run -p`.
 # publish = [8888]
 
-# The ports on this machine's loopback that a job can reach, such as a database's.
+# Let jobs connect to these localhost ports of this machine, for example to use a database that runs here.
 # home_ports = [5432]
 ";
 

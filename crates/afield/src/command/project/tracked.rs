@@ -38,8 +38,8 @@ pub fn check(file: &ProjectFile, volumes: &[PathBuf]) -> Result<Vec<String>, Fai
             )),
             Tracked::File(_) | Tracked::Submodule(_) => {
                 return Err(refusal(format!(
-                    "{problem}, so git in a job would take tracked files for deleted. Remove it from `volumes` and run `afield init`, \
-                     or add `{}` to use it anyway",
+                    "{problem}, so git in a job would report tracked files as deleted. Remove it from \
+                     `volumes` and run `afield init`, or add `{}` to use it anyway",
                     option(volume)
                 )));
             }

@@ -171,7 +171,7 @@ impl Adviser {
             )
         } else if self.remedies.spread {
             format!(
-                "to send only the programs that compute, {}",
+                "to run only its CPU-heavy programs on the node, {}",
                 self.suggest("--spread")
             )
         } else {

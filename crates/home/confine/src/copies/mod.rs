@@ -89,7 +89,8 @@ pub enum Cause {
     #[error("it belongs with {}, which was skipped", .0.display())]
     Companion(PathBuf),
     #[error(
-        "home has the journal of another version, which would damage it: close the programs that use it, or remove {}",
+        "home has the journal of another version of this database, which would damage the copy: close the \
+         programs that use it, or remove {}",
         shell_word(.0)
     )]
     ForeignJournal(PathBuf),
@@ -105,7 +106,8 @@ pub enum Cause {
     )]
     NotGranted(String),
     #[error(
-        "home has files of its own there, so `copy` in afield.toml leaves the directory alone; it resumes once you remove them"
+        "home has files of its own there, so `copy` in afield.toml leaves the directory alone; copying \
+         resumes once you remove those files"
     )]
     OtherFiles,
     #[error("{}: {}", .0.display(), describe(.1))]

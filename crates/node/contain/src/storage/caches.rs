@@ -31,8 +31,8 @@ const HANDOVER_TIME_MAX: Duration = Duration::from_secs(2);
 /// The most containers with the same digest, which belong to different sessions.
 const SLOTS_MAX: usize = 64;
 
-const WAS_EVICTED: &str = "the project's TMPDIR on this node has been evicted since its last job, and is now empty; \
-                           it is a cache, so write results to home's files or a volume";
+const WAS_EVICTED: &str = "the project's TMPDIR on this node has been evicted since its last job, and is \
+    now empty; the node treats it as a cache that it may delete, so write results to home's files or a volume";
 const IS_IN_USE: &str = "another container of the project is using its TMPDIR on this node, so this one has a different TMPDIR (see `afield ps`)";
 
 /// A container's `TMPDIR`, which is not evicted before this is dropped.

@@ -69,7 +69,7 @@ impl Deaths {
 
     /// Gives a deputy its status if its session has ended during the copies.
     pub(super) fn abandon_copies(&self, deputy: &Arc<DeputyEntry>) {
-        let text = "cannot copy files from the volumes: the session has ended; the next job copies them";
+        let text = "cannot copy files from the volumes: the connection to the node has ended; the next job copies them";
         finish(&self.guests, deputy, vec![text.to_owned()]);
     }
 }

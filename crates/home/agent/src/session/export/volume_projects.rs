@@ -139,7 +139,8 @@ fn announcement(target: &Path, project: Project, others: &[Volume], node: &str) 
     let mut text = format!("volume {path} is new on {node}");
     if let Some(former) = former {
         text += &format!(
-            "; to use the one from before this directory was renamed, run `afield node volumes {node} --adopt {path} --from {}`",
+            "; to use the volume that this directory had before it was renamed, run `afield node volumes \
+             {node} --adopt {path} --from {}`",
             presentable(&shell_word(former.target.as_ref()))
         );
     }

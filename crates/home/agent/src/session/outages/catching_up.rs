@@ -37,7 +37,7 @@ impl Outages {
             what += &format!(" on {}", presentable(&path.to_string_lossy()));
         }
         if is_blocked_write {
-            what += ", because the node's spool was full";
+            what += ", because the node's spool was full and could store no more writes during the outage";
         }
 
         let waited = uptime().saturating_sub(self.began).saturating_sub(call.since);

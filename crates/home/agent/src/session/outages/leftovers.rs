@@ -139,7 +139,8 @@ impl Outages {
             };
             all.extend(other.jobs.iter().map(|job| {
             let (pid, command) = (job.pid, presentable(&job.command));
-            format!("job {pid} ({command}) has lost its home, but still runs on node {name} and can write to {directory}; `afield recover --on {name} --end {pid}` ends it")
+            format!("job {pid} ({command}) has lost its connection to the machine that started it, but \
+                still runs on node {name} and can write to {directory}; `afield recover --on {name} --end {pid}` ends it")
         }));
         }
         all

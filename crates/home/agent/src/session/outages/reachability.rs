@@ -235,7 +235,10 @@ impl Reachability {
         let (away, grace) = (times.woke?.saturating_sub(times.heard), welcome.outage.grace?);
         (away > grace).then(|| {
             let [away, grace] = [away, grace].map(format_duration);
-            format!("; home was away for {away}, and the node waits for {grace} (`link.grace_seconds`)")
+            format!(
+                "; home was away for {away}, and the node keeps jobs for only {grace} without contact \
+                (`link.grace_seconds`)"
+            )
         })
     }
 
@@ -383,8 +386,7 @@ impl Outages {
             if deputy.pid == deputy.job
                 || afield_home_sys::process::group(deputy.pid) == deputy.pid.to_rustix()
             {
-                let text =
-                    "writes from the outage are still arriving; another Ctrl-C ends the job without them";
+                let text = "the job's writes from the outage are still arriving; another Ctrl-C ends the job without them";
                 self.guests.notices().on_terminal(deputy, text.to_owned())?;
             }
         }

@@ -15,7 +15,8 @@ impl Reports {
         };
         let name = self.link.name();
         let text = format!(
-            "node {name} is busy, and this job gets only its idle time; to let new jobs compete for its CPUs, {}",
+            "node {name} is busy, and this job gets only its idle time, when no other program needs the \
+             CPUs; to let new jobs compete for its CPUs, {}",
             remedy(name, self.guests.peers().place_of(self.link.number()).as_ref())
         );
 
@@ -29,7 +30,10 @@ impl Reports {
             }
             None => self.guests.notices().notice_once(
                 pid,
-                format!("{text}; `afield move --job {} home` moves this one", guest.job),
+                format!(
+                    "{text}; `afield move --job {} home` moves this job to your machine",
+                    guest.job
+                ),
             ),
         }
     }
