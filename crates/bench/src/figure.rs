@@ -33,6 +33,12 @@ impl Unit {
     }
 }
 
+/// Returns the minimum and the maximum.
+pub fn range(values: &[f64]) -> (f64, f64) {
+    let extend = |(least, most): (f64, f64), &value| (least.min(value), most.max(value));
+    values.iter().fold((f64::INFINITY, f64::NEG_INFINITY), extend)
+}
+
 /// A baseline that afield is compared with.
 #[derive(Debug, Serialize)]
 struct Baseline {
@@ -77,10 +83,7 @@ impl Figure {
                     Baseline {
                         what,
                         value: median(column(index).collect()),
-                        ratio_range: (
-                            ratios.iter().copied().fold(f64::INFINITY, f64::min),
-                            ratios.iter().copied().fold(0.0, f64::max),
-                        ),
+                        ratio_range: range(&ratios),
                         ratio: median(ratios),
                     }
                 })

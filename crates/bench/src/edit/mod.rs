@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use self::recipe::{Recipe, remote_command, variables};
 use crate::cluster::{self, Cluster, output_of};
-use crate::figure::{Figure, median};
+use crate::figure::{Figure, median, range};
 use crate::files::sshfs::Sshfs;
 use crate::spread::name;
 use crate::testbed::{run, run_on_terminal};
@@ -117,16 +117,22 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
 }
 
 fn format_row(project: Kind, runs: &[Vec<f64>], line: LinkProfile) -> String {
-    let [ssh, native, contained] =
-        WAYS.map(|way| median(runs.iter().map(|run| run[way as usize] / 1e9).collect()));
+    let seconds = WAYS.map(|way| Vec::from_iter(runs.iter().map(|run| run[way as usize] / 1e9)));
+    let [ssh_range, native_range, contained_range] = seconds.each_ref().map(|seconds| {
+        let (least, most) = range(seconds);
+        format!("{least:.2}–{most:.2}")
+    });
+    let [ssh, native, contained] = seconds.map(median);
     let trips = match line.delay.is_zero() {
         true => "-".to_owned(),
         false => format!("{:.1}", (contained - native) / (2 * line.delay).as_secs_f64()),
     };
     format!(
-        "{:<9} {native:>7.2} s {ssh:>12.2} s {contained:>8.2} s {:>13.2} {trips:>24}",
+        "{:<9} {native:>7.2} s {ssh:>12.2} s {contained:>8.2} s {:>13.2} {trips:>24}\n\
+         {:<7} {native_range:>11} {ssh_range:>14} {contained_range:>10}",
         name(project),
-        contained / ssh
+        contained / ssh,
+        "  range"
     )
 }
 

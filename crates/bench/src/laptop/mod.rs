@@ -20,7 +20,7 @@ use self::day::Day;
 use self::setup::{Laptop, Network};
 use self::trees::Installer;
 use crate::edit::Kind;
-use crate::figure::median;
+use crate::figure::{median, range};
 use crate::spread::name;
 use crate::testbed::User;
 use crate::{Bench, Failure, repeat, sys};
@@ -139,6 +139,10 @@ struct Line {
     row: Row,
     #[serde(flatten)]
     figure: Figure,
+    /// Minimum and maximum of the runs.
+    afield_range: (f64, f64),
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ssh_range: Option<(f64, f64)>,
 }
 
 /// Measures a row once. Those that [have a project](Row::has_project) need its `day`.
@@ -190,7 +194,7 @@ struct Table<'a> {
 }
 
 impl Table<'_> {
-    /// Prints the medians of a row's runs. A row that fails does not end the benchmark.
+    /// Prints the medians and ranges of a row's runs. A row that fails does not end the benchmark.
     fn add(&mut self, row: Row, measure: impl Fn() -> Result<Vec<Figure>, Failure>) -> Result<(), Failure> {
         let runs = match repeat(self.options.runs, measure) {
             Ok(runs) => runs,
@@ -199,8 +203,11 @@ impl Table<'_> {
 
         for (index, Figure { what, unit, ssh, .. }) in runs[0].iter().enumerate() {
             let all = || runs.iter().filter_map(|run| run.get(index));
-            let afield = median(all().map(|figure| figure.afield).collect());
-            let ssh = ssh.map(|_| median(all().filter_map(|figure| figure.ssh).collect()));
+            let afield = Vec::from_iter(all().map(|figure| figure.afield));
+            let ssh = ssh.map(|_| Vec::from_iter(all().filter_map(|figure| figure.ssh)));
+            let (afield_range, ssh_range) = (range(&afield), ssh.as_deref().map(range));
+            let (afield, ssh) = (median(afield), ssh.map(median));
+
             let show =
                 |value: Option<f64>, digits| value.map_or("-".into(), |value| format!("{value:.digits$}"));
             self.options.print_row(&format!(
@@ -209,6 +216,12 @@ impl Table<'_> {
                 show(ssh, 1_usize),
                 show(ssh.filter(|ssh| *ssh > 0.0).map(|ssh| afield / ssh), 2),
             ))?;
+            if runs.len() > 1 {
+                let show = |(least, most): (f64, f64)| format!("{least:.1} to {most:.1}");
+                let of_ssh = ssh_range.map_or(String::new(), |range| format!(", ssh {}", show(range)));
+                let text = format!("{:<9}  range: afield {}{of_ssh}", "", show(afield_range));
+                self.options.print_row(&text)?;
+            }
 
             let figure = Figure {
                 what: what.clone(),
@@ -216,7 +229,12 @@ impl Table<'_> {
                 afield,
                 ssh,
             };
-            self.lines.push(Line { row, figure });
+            self.lines.push(Line {
+                row,
+                figure,
+                afield_range,
+                ssh_range,
+            });
         }
         Ok(())
     }
