@@ -366,7 +366,13 @@ fn diagnose_attach_failure(pid: Pid) -> Refusal {
                  process, or a living ancestor of it, was started by afield and has no seccomp filter; \
                  start the program with `afield run --on home`, or run `sudo sysctl kernel.yama.ptrace_scope=0`"
             }
-            "2" | "3" => "this system lets only administrators stop processes (kernel.yama.ptrace_scope)",
+            "2" => {
+                "kernel.yama.ptrace_scope is 2, so only root may take control of a process; run \
+                 `sudo sysctl kernel.yama.ptrace_scope=0`"
+            }
+            "3" => {
+                "kernel.yama.ptrace_scope is 3, so no process may take control of another until the next boot"
+            }
             _ => "it belongs to another user, or has more privileges than you",
         },
     }
