@@ -436,7 +436,7 @@ pub struct Node {
     pub listen: Option<String>,
     #[command(flatten)]
     pub invitation: nodes::Invite,
-    /// Serve the locks, mailboxes and names that other machines use with --at
+    /// Serve locks, mailboxes and names to commands that have --at
     #[arg(long)]
     pub share: bool,
     /// Time that guests get to leave after SIGTERM [default: 20]

@@ -103,11 +103,11 @@ fn manual_advice(manuals: &Path) -> String {
     }
 
     // If MANPATH is unset, these leave an empty entry, which stands for the system's directories.
-    let directory = manuals.to_string_lossy().replace('\'', r"'\''");
+    let directory = afield_text::shell_word(manuals);
     let shell = std::env::var_os("SHELL").map(PathBuf::from).unwrap_or_default();
     let line = match shell.file_name().and_then(|name| name.to_str()) {
-        Some("fish") => format!("set -gx MANPATH '{directory}' \"$MANPATH\""),
-        _ => format!("export MANPATH='{directory}':\"${{MANPATH-}}\""),
+        Some("fish") => format!("set -gx MANPATH {directory} \"$MANPATH\""),
+        _ => format!("export MANPATH={directory}:\"${{MANPATH-}}\""),
     };
     format!(
         "man does not search that directory yet. To make `man afield` work, run this line, and add it to your shell's\n\
