@@ -39,6 +39,18 @@
 //! | The absolute path of one of home's sockets exceeds 107 bytes. | `ENAMETOOLONG` |
 //! | An `inotify` descriptor | It is a socket, and each `read` returns one event. |
 //! | `postmaster.pid`, `.s.PGSQL.N.lock`, `mysqld.sock.lock` or `.XN-lock` among home's files | `EPERM`, with a message |
+//!
+//! With `ulimit -f 0`, a write to an inherited pipe, socket or terminal raises `SIGXFSZ`. Under a debugger or with
+//! `io_submit`, such a write that exceeds the limit fails with `EFBIG` and a message.
+//!
+//! If a member or the node's batch system continues the stopped first process, the job continues at home too. On a
+//! restricted node, it waits for a `SIGCONT` at home.
+//!
+//! A lent node offers only TCP, UDP, Unix and routing sockets, without kernel TLS or other line disciplines. Its cgroup
+//! files show runtimes the `memory=` limit, with a usage of 0.
+//!
+//! A member that has changed from root to another user has no supplementary groups for home's files. It cannot connect
+//! to home's named sockets, use ACLs, or reopen an inherited file or change its attributes.
 
 pub mod container;
 mod init;
