@@ -2,6 +2,11 @@
 //!
 //! Paths are resolved once, below the granted directory. The sandbox then mounts that very inode. There, symbolic
 //! links and `..` lead into home's tree, so they reach nothing else of the node.
+//!
+//! # Differences from Linux
+//!
+//! In such a directory or a volume, `chroot` fails with `EPERM`. Passing one of its files to a process at home fails
+//! with `EOPNOTSUPP`. So may calls on ACLs, if a symbolic link at home leads there.
 
 use std::fs::File;
 use std::io;
