@@ -6,6 +6,8 @@
 //!
 //! The supervisor saves the files when the first process exits. If others remain, or the supervisor is killed, its standby
 //! process saves what has changed when the last one exits.
+//!
+//! An unreadable file is readable by its owner while it is being copied.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, OsStr};
