@@ -68,6 +68,8 @@
 //! | a mapped file that grows | The new part is accessible once the guest has queried the size or made a shared mapping. |
 //! | a terminal or pipe that is blocked when a signal ends the job | Up to 32 KiB of output may appear after the exit. |
 //!
+//! A removed file that `lsof` or `fuser` has shown at home can keep its disk space for a second.
+//!
 //! If a write fails after the job's first process has exited, the message also goes to the job's standard
 //! error, provided that the writer still has that open.
 //!

@@ -34,6 +34,8 @@
 //! | `bind` or `connect` on one end of a socket pair; `RWF_NOWAIT` | `EOPNOTSUPP` |
 //! | `io_submit` with an offset | It ignores the offset instead of failing with `ESPIPE`. |
 //! | `EPOLLET` | It may report an event twice. |
+//! | `fcntl(F_GETFL)` | It may show `O_LARGEFILE`. |
+//! | `SO_RCVLOWAT` | A read may return fewer bytes. |
 //!
 //! A descriptor that is sent to a guest which closes the socket without receiving it stays open until the
 //! session ends.

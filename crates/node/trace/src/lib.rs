@@ -36,6 +36,12 @@
 //! `vfork` or `posix_spawn` child cannot move while it shares a pipe or file that its parent opened on the
 //! node. Under `--spread`, the parent then runs again at home if it can.
 //!
+//! If a guest crashes and cannot move home, the node handles the core dump. With an absolute `core_pattern`,
+//! the wait status of a user other than root then omits the dump.
+//!
+//! A blocked transfer continues after a move, checkpoint or freeze. Until more data has passed, a handler with
+//! `SA_RESTART` does not end the call, and a connection's error replaces its count.
+//!
 //! After `renice` by another process, a guest's priority follows within a second.
 //!
 //! A guest's `/proc/PID/stat` omits its children's CPU time, which `times` and `getrusage` report, and the
