@@ -13,6 +13,9 @@
 //! control characters. A removed file that is open for writing is reopened by another hard link only if that
 //! is in the same directory; otherwise the checkpoint warns.
 //!
+//! A TCP connection among the saved processes is lost if it had unsent data, over 256 KiB unread, an urgent byte,
+//! or unread data and `SO_PEEK_OFF`. `SO_REUSEPORT` always causes a warning, because its group may have a program.
+//!
 //! Standard error is treated like a terminal if that of `afield restore` is the same file, which lets a
 //! requeued batch job continue in its emptied log.
 //!
