@@ -9,7 +9,8 @@ use serde::de::{self, Deserialize, Deserializer, SeqAccess, Unexpected, Visitor}
 
 /// The lines with which `afield init` offers [`Publish::Auto`].
 pub const AUTO_OFFER: &str = "
-# Makes a job's servers reachable at localhost on this machine, whatever their ports. Other local users can connect to them too.
+# Make all of a job's servers reachable at localhost on this machine, whatever their ports.
+# Other local users can connect to them too.
 # publish = \"auto\"
 ";
 
