@@ -91,16 +91,16 @@ fn name(cause: Cause) -> &'static str {
 fn meaning(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => {
-            "Cache miss on the node. A second run misses less if home can report changes;\n  `afield doctor` lists file systems where it cannot."
+            "The node had to fetch a file or a directory from home. The next run finds it in the\n  cache, except on the file systems that `afield doctor` warns of."
         }
         Cause::Revalidation => {
-            "The node revalidated cached file data or metadata. This is needed where home cannot report\n  changes, and after changes by other processes."
+            "The node had to ask whether a cached file is still current. It does so after a change,\n  and on file systems that home cannot watch."
         }
         Cause::Change => {
-            "Home must confirm that a change succeeded. Temporary data is faster in objects private\n  to the process: memfds or pipes."
+            "The job created, renamed, removed or locked a file, which only home can confirm. To avoid\n  that, name the directory with --node-volume or --own, or in afield.toml."
         }
         Cause::HomeCall => {
-            "Calls that only home's kernel can execute, uncacheable files such as those in /proc, and\n  operations on sockets, terminals, and inherited pipes and files. Larger reads and\n  writes, and pipes created on the node, reduce them."
+            "The job used something that exists only at home, such as a socket, the terminal, an\n  inherited pipe or a file in /proc. A job with --contain has fewer of these."
         }
     }
 }
@@ -177,7 +177,7 @@ fn text(explained: &Explained) -> String {
     let _ = writeln!(text, "{} {command}", explained.pid);
     let _ = writeln!(
         text,
-        "{}; its job {} {verb} {job_time}, {} so far",
+        "{}; its job {} {verb} {job_time}, with {}",
         printable(&location(&explained.node)),
         explained.job,
         counted(explained.processes, "process", "processes")
@@ -361,7 +361,7 @@ mod tests {
         let text = text(&explained());
         let expected = "\
 12 cc1?x.c
-on far; its job 10 has run for 1.5 s, 3 processes so far
+on far; its job 10 has run for 1.5 s, with 3 processes
 
 This process has waited for home 5 times:
   miss                                           5 100.0 %      500 B

@@ -95,7 +95,7 @@ pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<
     };
     let _ = writeln!(
         io::stderr(),
-        "the node is listening on {bound}\nAt home, run `afield node add NAME LINE` with this line. It works once, within {time}:"
+        "the node is listening on {bound}\nSend this line to the borrower, who runs `afield node add NAME LINE --restrict`. It works once, within {time}:"
     );
     output(&format!("{invitation}\n"))
 }

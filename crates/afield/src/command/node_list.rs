@@ -63,16 +63,17 @@ fn ask_about_priority(choices: &mut [NodeAdd], settings: &Settings) -> Result<()
     let open: Vec<_> = choices.iter_mut().filter(is_open).collect();
     let question = match &open[..] {
         [] => return Ok(()),
-        [one] => format!("Is {} your own machine?", afield_text::printable(&one.name)),
-        many => format!("Are these {} machines your own?", many.len()),
+        [one] => format!(
+            "May your jobs compete for the CPUs of {}?",
+            afield_text::printable(&one.name)
+        ),
+        many => format!(
+            "May your jobs compete for the CPUs of these {} machines?",
+            many.len()
+        ),
     };
 
-    if agrees(
-        &format!(
-            "{question} If not, jobs get only idle time there: they run when no other program needs the CPUs."
-        ),
-        false,
-    )? {
+    if agrees(&format!("{question} If not, they get only idle time."), false)? {
         for choice in open {
             let others = choice.options.as_deref().unwrap_or_default();
             choice.options = Some(changed_options(others, "priority=normal").join(","));

@@ -1,7 +1,7 @@
 //! The `afield queue` command, and queueing for `afield run --queue`.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::time::Duration;
 
 use afield_link::devices::DeviceRequest;
@@ -190,11 +190,13 @@ pub fn wait(
     }
 }
 
-/// The status display of a queued job. On a terminal it is one line updated in place. Otherwise it is printed
-/// once, and again for each new reason why jobs cannot start.
+/// The status display of a queued job. In the foreground of a terminal it is one line updated in place. Otherwise it is
+/// printed once, and again for each new reason why jobs cannot start.
 #[derive(Default)]
 struct StatusLine {
     shown: bool,
+    /// Whether the cursor is at the end of the line.
+    is_unfinished: bool,
     blocked_reason: Option<String>,
 }
 
@@ -212,8 +214,11 @@ impl StatusLine {
             is_news |= self.blocked_reason.as_ref() != Some(trouble);
             self.blocked_reason = Some(trouble.clone());
         }
+
+        // A background job would overwrite the shell's prompt.
+        self.is_unfinished = rustix::termios::tcgetpgrp(&stderr) == Ok(rustix::process::getpgrp());
         // Status output is best-effort.
-        let _ = if stderr.is_terminal() {
+        let _ = if self.is_unfinished {
             write!(stderr, "\r{text}\x1b[K")
         } else if is_news {
             // A single write keeps the lines of jobs that share a log file apart.
@@ -226,7 +231,7 @@ impl StatusLine {
 
     fn end(&mut self) {
         let mut stderr = std::io::stderr();
-        if self.shown && stderr.is_terminal() {
+        if self.is_unfinished {
             let _ = write!(stderr, "\r\x1b[K");
         }
     }

@@ -73,7 +73,7 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
 
     text.push_str(&format!("{}/man[15]/afield*\n", manuals.display()));
     text.push_str(
-        "\nIn new shells, Tab completes afield's commands. For zsh, add the directory above to `fpath`.\n\
+        "\nIn new shells, Tab completes afield's commands. zsh needs the directory of `_afield` in its `fpath`.\n\
          To lend this machine to others while you are logged in, run: systemctl --user enable --now afield-node\n",
     );
     text.push_str(&manual_advice(&manuals));
@@ -110,7 +110,7 @@ fn manual_advice(manuals: &Path) -> String {
         _ => format!("export MANPATH={directory}:\"${{MANPATH-}}\""),
     };
     format!(
-        "man does not search that directory yet. To make `man afield` work, run this line, and add it to your shell's\n\
+        "man does not find these pages yet. To make `man afield` work, run this line, and add it to your shell's\n\
          startup file:\n\n    {line}\n"
     )
 }

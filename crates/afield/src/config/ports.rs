@@ -7,13 +7,6 @@ use std::str::FromStr;
 use afield_link::ports::PortPair;
 use serde::de::{self, Deserialize, Deserializer, SeqAccess, Unexpected, Visitor};
 
-/// The lines with which `afield init` offers [`Publish::Auto`].
-pub const AUTO_OFFER: &str = "
-# Make all of a job's servers reachable at localhost on this machine, whatever their ports.
-# Other local users can connect to them too.
-# publish = \"auto\"
-";
-
 const PORT: &str = "a port from 1 to 65535, or two as in \"HOME:JOB\"";
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -145,7 +145,7 @@ impl Edits {
             if !may_open(source) {
                 let remedy = match found.mode() & 0o060 == 0o060 && found.gid() != 0 {
                     true => format!(
-                        "add that user to the group {} and restart the node",
+                        "if jobs need it, add that user to the group {} and restart afield there",
                         group_name(found.gid())
                     ),
                     false => "allow it with a udev rule or `setfacl`".to_owned(),

@@ -376,7 +376,7 @@ fn a_long_program_comes_home_from_a_slow_node() {
     ));
     let message = spread.message();
     assert_eq!(expected.output(), spread.output(), "{message}");
-    assert!(message.contains("; 1 moved while running"), "{message}");
+    assert!(message.contains("; 1 process moved while running"), "{message}");
     arena.expect_clean();
 }
 

@@ -124,7 +124,7 @@ impl Merger<'_> {
                 self.warn("has changed, and is ignored until you approve it with `afield init`")
             }
             (Approval::Valid, Some(option)) => self.note(format!(
-                "ignored because of {option}, which cannot be combined with this file"
+                "ignored because of {option}; such a job runs without the project's container and volumes"
             )),
             (Approval::Valid, None) => {
                 let project = self.file.parse()?;
@@ -199,7 +199,8 @@ impl Merger<'_> {
         if let Some(entry) = volumes.find(|entry| has_other_files(&self.path_of(entry), &self.settings.state))
         {
             self.note(format!(
-                "ignored because of --fallback, since home has its own files in `{}`, which a volume would hide",
+                "ignored because of --fallback, since home has its own files in `{}`; the job still runs \
+                 on the node, and sees those files instead of the volume",
                 entry.display()
             ));
             return Ok(true);

@@ -92,7 +92,10 @@ const UV: &str = "
 
 const PORTS: &str = "
 # Make these ports of a job's servers reachable at localhost on this machine, like `docker run -p`.
+# Other local users can connect to them too.
 # publish = [8888]
+# Or do so for all of its servers, whatever their ports:
+# publish = \"auto\"
 
 # Let jobs connect to these localhost ports of this machine, for example to use a database that runs here.
 # home_ports = [5432]
@@ -133,7 +136,6 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         &omitted_own,
         if has(&["uv.lock"]) { UV } else { "" },
         PORTS,
-        crate::config::ports::AUTO_OFFER,
     ]
     .concat())
 }

@@ -91,7 +91,7 @@ impl Reason {
     pub fn diagnosis(self) -> &'static str {
         match self {
             Self::FirstProcess | Self::BuildClient => {
-                "the command did most of the work itself; without --spread it runs on a node"
+                "the command did most of the work itself, and --spread leaves it at home; to run it on a node, omit --spread"
             }
             Self::PinnedHome | Self::PinnedNode => "the `stay` setting keeps the busiest programs at home",
             Self::SharesMemory => "the programs share memory, so they must run on one machine",

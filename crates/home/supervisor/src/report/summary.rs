@@ -56,7 +56,7 @@ pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
     });
     let moved = match ledger.moves {
         0 => String::new(),
-        moves => format!("; {moves} moved while running"),
+        moves => format!("; {} moved while running", counted(moves, "process", "processes")),
     };
     let reruns = match ledger.reruns {
         0 => String::new(),
