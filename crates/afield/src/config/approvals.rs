@@ -16,10 +16,7 @@ const APPROVALS: &str = "approved_projects";
 
 impl ProjectFile {
     pub fn approval(&self, settings: &Settings) -> Result<Approval, FileError> {
-        let text = match files::read(&settings.folder.join(APPROVALS), OthersAccess::Read) {
-            Err(error) if error.is_missing() => String::new(),
-            text => text?,
-        };
+        let text = read(settings)?;
         let hash = self.hash();
         if hash_of(&self.root, &text) == Some(&*hash) {
             return Ok(Approval::Valid);
@@ -32,6 +29,17 @@ impl ProjectFile {
             all if all.contains(&&*hash) => Approval::Valid,
             _ => Approval::Outdated,
         })
+    }
+
+    /// For a `directory` that has no file, returns an empty one in the nearest place that has an approval. A checkout of an older
+    /// commit removes the file, and jobs would then silently see home's build instead of the volume.
+    pub fn removed(directory: &Path, settings: &Settings) -> Result<Option<Self>, FileError> {
+        let text = read(settings)?;
+        let root = directory.ancestors().find(|root| hash_of(root, &text).is_some());
+        Ok(root.map(|root| Self {
+            root: root.into(),
+            bytes: Vec::new(),
+        }))
     }
 
     /// Gives the approval, or withdraws those of all checkouts, whatever their files contain.
@@ -88,6 +96,13 @@ impl ProjectFile {
 
     fn hash(&self) -> String {
         blake3::hash(&self.bytes).to_string()
+    }
+}
+
+fn read(settings: &Settings) -> Result<String, FileError> {
+    match files::read(&settings.folder.join(APPROVALS), OthersAccess::Read) {
+        Err(error) if error.is_missing() => Ok(String::new()),
+        text => text,
     }
 }
 

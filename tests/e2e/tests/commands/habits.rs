@@ -16,6 +16,11 @@ fn an_approval_covers_linked_worktrees() {
 }
 
 #[test]
+fn a_job_warns_if_a_checkout_has_removed_the_file() {
+    in_project(script!("habits/removed.sh"));
+}
+
+#[test]
 fn a_worktree_needs_its_own_file() {
     in_project(script!("habits/untracked.sh"));
 }

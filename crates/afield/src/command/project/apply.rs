@@ -34,7 +34,7 @@ use crate::command::resources::{self, target_of};
 use crate::command::{absolute, fallback, nested, view};
 use crate::config::ports::Publish;
 use crate::config::project::{self, Approval, CACHES, Contain, Project, ProjectFile};
-use crate::config::{Options, Settings, Source, copy_patterns};
+use crate::config::{ConfigError, Options, Settings, Source, copy_patterns};
 use crate::failure::Failure;
 
 /// Exists only in a sandbox.
@@ -49,19 +49,6 @@ pub fn apply(run: &mut Run, common: &mut Options) -> Result<(), Failure> {
     if run.no_project || project::is_ignored()? || is_within_job() {
         return Ok(());
     }
-    let found = ProjectFile::find(&directory).and_then(|own| match own {
-        Some(file) => Ok(Some((file, true))),
-        None => Ok(ProjectFile::outside_worktree(&directory)?.map(|file| (file, false))),
-    });
-    let (file, is_own) = match found {
-        Ok(Some(found)) => found,
-        Ok(None) => return Ok(()),
-        // Another user's file in `/tmp` must stop no job.
-        Err(error) => {
-            print_notice(printable(&format!("ignoring {error}")));
-            return Ok(());
-        }
-    };
 
     let options = Options {
         on: run.on.clone(),
@@ -72,10 +59,20 @@ pub fn apply(run: &mut Run, common: &mut Options) -> Result<(), Failure> {
         ..common.clone()
     };
     let settings = Settings::load(&options)?;
+    let (file, whereabouts) = match locate(&directory, &settings) {
+        Ok(Some(found)) => found,
+        Ok(None) => return Ok(()),
+        // Another user's file in `/tmp` must stop no job.
+        Err(error) => {
+            print_notice(printable(&format!("ignoring {error}")));
+            return Ok(());
+        }
+    };
+
     let mut merger = Merger {
         run,
         file,
-        is_own,
+        whereabouts,
         settings,
         options,
         notes: RefCell::default(),
@@ -86,6 +83,25 @@ pub fn apply(run: &mut Run, common: &mut Options) -> Result<(), Failure> {
     result
 }
 
+/// Where the file is that the user may expect to apply.
+enum Whereabouts {
+    InProject,
+    /// In the main checkout, or above the job's linked worktree.
+    OutsideWorktree,
+    /// Only its approval is left.
+    Removed,
+}
+
+fn locate(directory: &Path, settings: &Settings) -> Result<Option<(ProjectFile, Whereabouts)>, ConfigError> {
+    if let Some(file) = ProjectFile::find(directory)? {
+        return Ok(Some((file, Whereabouts::InProject)));
+    }
+    if let Some(file) = ProjectFile::outside_worktree(directory)? {
+        return Ok(Some((file, Whereabouts::OutsideWorktree)));
+    }
+    Ok(ProjectFile::removed(directory, settings)?.map(|file| (file, Whereabouts::Removed)))
+}
+
 /// Returns whether this command becomes part of a job that already has its options.
 fn is_within_job() -> bool {
     nested::is_within_job() || Path::new(SANDBOX_MARK).exists()
@@ -94,8 +110,7 @@ fn is_within_job() -> bool {
 struct Merger<'a> {
     run: &'a mut Run,
     file: ProjectFile,
-    /// False for a file that is outside the job's linked worktree.
-    is_own: bool,
+    whereabouts: Whereabouts,
     /// These two are without the file's additions.
     settings: Settings,
     options: Options,
@@ -111,10 +126,18 @@ impl Merger<'_> {
             return Ok(());
         }
 
-        if !self.is_own {
-            self.warn(
-                "ignored, because this worktree needs its own copy of the file: run `afield init` here",
-            );
+        let absence = match self.whereabouts {
+            Whereabouts::InProject => None,
+            Whereabouts::OutsideWorktree => {
+                Some("ignored, because this worktree needs its own copy of the file: run `afield init` here")
+            }
+            Whereabouts::Removed => Some(
+                "is missing, so the job runs without the project's container and volumes; restore the file, \
+                 or end this warning with `afield init --revoke`",
+            ),
+        };
+        if let Some(text) = absence {
+            self.warn(text);
             return Ok(());
         }
 

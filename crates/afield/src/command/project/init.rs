@@ -17,11 +17,11 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
     let file = match ProjectFile::find(&directory)? {
         Some(file) => file,
-        None if choice.revoke => {
-            return Err(Failure::internal(format!(
+        None if choice.revoke => ProjectFile::removed(&directory, settings)?.ok_or_else(|| {
+            Failure::internal(format!(
                 "this directory has no {NAME} that applies: run this in the project, or in its main checkout"
-            )));
-        }
+            ))
+        })?,
         None => match offer_copy(&directory, choice)? {
             Some(copy) => write(copy)?,
             None => create(directory)?,
