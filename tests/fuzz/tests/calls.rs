@@ -523,6 +523,10 @@ impl Home for StubPeer {
         Ok(true)
     }
 
+    fn path_of(&self, _: u64) -> Result<Option<Vec<u8>>, ()> {
+        Ok(None)
+    }
+
     fn receipts(&self, _: Vec<Target>, answer: Answer<Vec<Receipt>>) -> Result<(), ()> {
         answer.send(&Vec::new()).map_err(|_| ())
     }

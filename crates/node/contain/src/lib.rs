@@ -29,7 +29,7 @@
 //! |---|---|
 //! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd`. | `EINTR` |
 //! | The job is frozen and thawed. | `wait` with `WCONTINUED` reports each child. A parent can also see the stop of one that is just starting or ending. |
-//! | A process at home renames the working directory. | `getcwd` fails with `ENOENT`. |
+//! | A process at home renames the working directory. | `getcwd` fails with `ENOENT` for a few round trips, until the node has looked up the new name. |
 //! | The link in `/proc/self/fd` of an inherited descriptor | It can be opened, but does not show the name. |
 //! | `PR_SET_DUMPABLE` with 0 | `EPERM`, except in `timeout` |
 //! | A script has started the job, which has a terminal. | A zombie leads its process group. |

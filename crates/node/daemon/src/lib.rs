@@ -45,6 +45,7 @@ pub mod login_scope;
 mod logind;
 mod member_list;
 mod migration;
+mod moved_directories;
 pub mod obstacles;
 mod open_files;
 mod outage;

@@ -423,6 +423,10 @@ fn serve_sandbox(
     }
     let init = pidfd::open(sandbox.init).ok();
     let (spawner, tasks) = channel::<Task>();
+    let (following, moved, tasks_for_lookups) = (Arc::clone(&context), Arc::clone(&files), spawner.clone());
+    start("directories", move || {
+        crate::moved_directories::follow(&following, &moved, &tasks_for_lookups)
+    })?;
     let (spawning, spawner_files) = (Arc::clone(&supervisor), Arc::clone(&files));
     let (setting_up, setup) = channel();
     let booster = sandbox

@@ -46,6 +46,8 @@ pub enum Task {
     /// Recreates home's mounts in the sandbox. The mutex holds home's latest mount table, so a newer table
     /// can replace it while this task is queued.
     Mount(Arc<Mutex<Option<Vec<MountPoint>>>>),
+    /// Looks a path up in the sandbox, and then closes the socket.
+    LookUp(Vec<u8>, UnixStream),
     /// Frees the devices and volumes.
     ReturnLoan,
     /// Reserves them again.
@@ -147,6 +149,11 @@ impl Spawner {
                     .streams()
                     .set_initial_states(&spawn.descriptors, states);
                 self.spawn_in_thread(spawn, seekable);
+            }
+            Task::LookUp(path, channel) => {
+                if let Err(error) = self.sandbox.look_up(path, &channel) {
+                    debug!("asking the sandbox's init for a lookup: {error}");
+                }
             }
             Task::Prepare(prepared) => {
                 self.spawn(&prepared.spawn, &prepared.seekable, Some(prepared.channel));

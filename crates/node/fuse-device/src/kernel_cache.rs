@@ -330,6 +330,11 @@ impl KernelCache {
         self.anchored.contains(&(directory, name.into()))
     }
 
+    /// Returns whether the sandbox has a mount below `directory`.
+    pub fn has_anchor_in(&self, directory: u64) -> bool {
+        self.anchored.iter().any(|(parent, _)| *parent == directory)
+    }
+
     /// Builds the invalidation for the kernel's cached entry `name` in `directory`. An entry with a mount on
     /// or below it is only marked for revalidation, because dropping the entry would detach the mount.
     fn notice(&self, directory: u64, name: Box<[u8]>) -> Invalidation {

@@ -21,6 +21,7 @@ use afield_sync::MutexGuard;
 use afield_sync::mpsc::Sender;
 
 use crate::home::{self, Sending, step};
+use crate::moved_directories::changed_directories;
 use crate::{FuseServer, timeout};
 
 /// Maximum time for which a call waits for a delayed invalidation while the link works.
@@ -91,10 +92,11 @@ impl<'a> Delivery<'a> {
             .iter()
             .for_each(|change| self.server.terminal_directory.changed(change));
 
-        let changes = news.changes.clone();
+        let (changes, directories) = (news.changes.clone(), changed_directories(&news));
         step(self.server, Sending::Later, |client| client.handle_changes(news));
         self.server.programs.note_changes(self.server, &changes);
         self.invalidate(true);
+        self.server.note_moved(directories);
         Ok(())
     }
 

@@ -89,6 +89,7 @@ pub mod home;
 mod lanes;
 pub mod mapped;
 pub mod mount_points;
+mod moved_directories;
 pub mod outage;
 mod proc;
 pub mod programs;

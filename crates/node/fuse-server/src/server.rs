@@ -65,6 +65,7 @@ pub struct FuseServer {
     pub(crate) delay_ended: Condvar,
     pub(crate) barrier: barrier::Barrier,
     pub(crate) expiry: expiry::Expiry,
+    pub(crate) moved_directories: crate::moved_directories::MovedDirectories,
     pub(crate) revalidation: revalidate::Revalidation,
 }
 
@@ -95,6 +96,7 @@ impl FuseServer {
             delay_ended: Condvar::new(),
             barrier: barrier::Barrier::default(),
             expiry: expiry::Expiry::new(),
+            moved_directories: Default::default(),
             revalidation: revalidate::Revalidation::default(),
         }
     }

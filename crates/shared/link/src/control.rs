@@ -431,6 +431,10 @@ pub trait Home {
     /// Asks whether the absolute `path` is a name of the file with the ID `inode`.
     #[at_most_once]
     fn is_linked(&self, inode: u64, path: Vec<u8>) -> bool;
+    /// Asks for the present path of the directory with the ID `inode`. There is none if that is removed, hidden from guests, or
+    /// another kind of file.
+    #[at_most_once]
+    fn path_of(&self, inode: u64) -> Option<Vec<u8>>;
 }
 
 /// A setting of a process that both kernels hold, and whose change cannot fail.

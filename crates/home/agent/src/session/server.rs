@@ -283,6 +283,10 @@ impl Home for Server<'_> {
             .unwrap_or(false))
     }
 
+    fn path_of(&self, inode: u64) -> Result<Option<Vec<u8>>, SessionError> {
+        Ok(self.session.export.files().tree.visible_path(inode))
+    }
+
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {
         self.session.reports.report_starvation(pid)
     }

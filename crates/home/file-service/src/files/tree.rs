@@ -254,6 +254,21 @@ impl Tree {
         }
     }
 
+    /// Returns the path by which guests can reach the directory `inode`, if there is one.
+    pub fn visible_path(&self, inode: u64) -> Option<Vec<u8>> {
+        self.inodes.get(inode).ok().filter(|inode| inode.is_directory())?;
+
+        let (layers, descriptor) = (self.layers(), self.descriptor(inode).ok()?);
+        let path = layers
+            .path(&descriptor.file)
+            .ok()?
+            .into_os_string()
+            .into_encoded_bytes();
+        let identity = |file: &File| layers.stat(file).ok().map(|stat| InodeIdentity::of(&stat));
+        let named = self.resolve(Pid::NONE, &path, false).ok()?;
+        (identity(&named)? == identity(&descriptor.file)?).then_some(path)
+    }
+
     /// Returns true if options such as `--hide` would conceal the entry `name` of `directory` from guests.
     /// The entry need not exist. If such options are in use and `directory` is an unknown inode ID, every
     /// name counts as hidden.

@@ -311,6 +311,15 @@ fn serve(
                     },
                 ),
             },
+            // Init itself must not wait for home. If the fork fails, the session sees the socket close all the same.
+            Ok(Command::LookUp(path)) => {
+                if let Ok(Pid::NONE) = clone::fork_with(0, libc::SIGCHLD, None) {
+                    afield_linux::process::close_all_but(vec![answers.as_raw_fd()]);
+                    // Only the lookup matters, not its result.
+                    let _ = rustix::fs::lstat(&*path);
+                    afield_linux::process::exit(0);
+                }
+            }
             Ok(Command::StartRevalidator) => {
                 let started = revalidator::start(answers.into(), &places.roots);
                 revalidator = Some(started.step("start of the revalidation helper")?);

@@ -333,6 +333,11 @@ impl Sandbox {
         self.command(&Command::SendDescriptors(descriptors), channel)
     }
 
+    /// Asks init to have `path` looked up, which makes the kernel cache its entries. `channel` is closed afterwards.
+    pub fn look_up(&self, path: Vec<u8>, channel: &UnixStream) -> io::Result<()> {
+        self.command(&Command::LookUp(path), channel)
+    }
+
     /// Asks the sandbox's init process to start handling requests to install descriptors in guests. The
     /// requests arrive on `channel`; see [`afield_intercept::installer`].
     pub fn start_installer(&self, channel: &UnixStream) -> io::Result<()> {
@@ -413,6 +418,8 @@ enum Command {
     /// This helper makes the kernel refresh the attributes of changed files. It takes requests on the socket
     /// sent with this command.
     StartRevalidator,
+    /// Tells init to fork a process that looks this path up.
+    LookUp(Vec<u8>),
     /// Tells init to start the [translator](afield_guests::contained::translator) on the socket sent with this command.
     StartTranslator,
     /// Tells init to start a project's [container](afield_contain::container) on the socket sent with this command.
