@@ -125,6 +125,21 @@ impl TestNode {
         }
     }
 
+    /// Asks for a directory's present path.
+    pub fn path_of(&mut self, inode: u64) -> Option<Vec<u8>> {
+        let (sender, replies) = std::sync::mpsc::channel();
+        let sent = self
+            .home
+            .path_of_then(inode, move |reply| sender.send(reply.unwrap()).unwrap());
+        sent.unwrap();
+        loop {
+            self.receive();
+            if let Ok(path) = replies.try_recv() {
+                return path;
+            }
+        }
+    }
+
     fn receive(&mut self) -> (Frame, Option<Execution>) {
         let frame = self.reader.read_frame().unwrap();
         self.received.extend(&frame.payload);

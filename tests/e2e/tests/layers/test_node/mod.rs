@@ -445,6 +445,9 @@ fn call_every_procedure(s: &mut Scene) {
             "is_linked" => home
                 .begin_is_linked(1, b"/..".to_vec())
                 .map(|call| pending.push(Box::new(call))),
+            "path_of" => home
+                .begin_path_of(u64::MAX)
+                .map(|call| pending.push(Box::new(call))),
             "children" => home
                 .begin_children(afield_linux::Pid::new(pid))
                 .map(|call| pending.push(Box::new(call))),
@@ -531,6 +534,25 @@ fn no_kind_of_request_reaches_outside_the_grant() {
     scene.node.call(nr::GETPPID, &[], &[]).unwrap();
     assert_eq!(scene.outside(), before);
     assert!(!scene.has_received_secret());
+    scene.node.home.farewell("done".to_owned()).unwrap();
+    scene.finish(125);
+}
+
+#[test]
+fn a_directory_has_no_path_once_it_has_left_the_grant() {
+    let mut scene = Scene::new(true);
+    let inode = scene.inode("home/shared/empty").unwrap();
+    let [former, inside, outside] =
+        ["shared/empty", "shared/moved", "private/moved"].map(|path| scene.base.join("home").join(path));
+
+    fs::rename(former, &inside).unwrap();
+    assert_eq!(
+        scene.node.path_of(inode).unwrap(),
+        inside.as_os_str().as_encoded_bytes()
+    );
+    fs::rename(inside, outside).unwrap();
+    assert_eq!(scene.node.path_of(inode), None);
+
     scene.node.home.farewell("done".to_owned()).unwrap();
     scene.finish(125);
 }
