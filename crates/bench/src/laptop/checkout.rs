@@ -37,8 +37,9 @@ pub struct Checkout<'a> {
 impl<'a> Checkout<'a> {
     /// Creates an empty directory, at a path that the node has never seen.
     pub fn empty(laptop: &'a Laptop, tool: Tool) -> Result<Self, Failure> {
-        let top = laptop.testbed.cluster.directory();
-        let directory = laptop.as_user(|| Ok(tempfile::TempDir::with_prefix_in("project-", top)?.keep()))?;
+        let parent = laptop.testbed.cluster.directory().join("projects");
+        let directory =
+            laptop.as_user(|| Ok(tempfile::TempDir::with_prefix_in("project-", parent)?.keep()))?;
         Ok(Self {
             laptop,
             tool,
@@ -86,7 +87,7 @@ impl<'a> Checkout<'a> {
         let top = self.laptop.testbed.cluster.directory();
         let script = match self.tool {
             Tool::Afield => {
-                format!("echo $$ > ../pid && exec setsid -c \"$AFIELD\" run --on box {options} {words}")
+                format!("echo $$ > ../../pid && exec setsid -c \"$AFIELD\" run --on box {options} {words}")
             }
             Tool::Ssh => {
                 let copy = top

@@ -104,11 +104,11 @@ impl Laptop {
         let testbed = Testbed::start_as(accounts, &[capacity.clone(), capacity], true)?;
         let top = testbed.cluster.directory();
         user.map_or(Ok(()), |user| user.give(top))?;
-        let sshd = start_sshd(&testbed)?;
-
-        for directory in ["bin", "work", "copy"] {
+        for directory in ["bin", "work", "projects", "copy"] {
             User::act(user, || fs::create_dir(top.join(directory)))?;
         }
+        let sshd = start_sshd(&testbed)?;
+
         fs::write(top.join("bin/ssh"), SSH)?;
         fs::set_permissions(top.join("bin/ssh"), fs::Permissions::from_mode(0o755))?;
         fs::write(top.join("home/afield/config.toml"), CONFIGURATION)?;

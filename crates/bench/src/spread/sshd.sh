@@ -15,6 +15,10 @@ mount -t tmpfs tmpfs /run
 mkdir -m 755 /run/sshd
 mkdir -m 700 /run/user
 chown --reference=. key /run/user
+# The account's home directory also holds the laptop's files. The node would find them there instead of fetching them.
+for directory in work projects; do
+    [ ! -d $directory ] || mount -t tmpfs -o ro tmpfs $directory
+done
 # As on a real node, the account has its own copy of the Rust toolchains.
 toolchains=${RUSTUP_HOME:-${HOME-}/.rustup}
 if [ -d "$toolchains" ]; then
