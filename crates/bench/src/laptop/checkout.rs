@@ -10,10 +10,13 @@ use std::process::Command;
 use afield_text::shell_word;
 use serde_json::Value;
 
-use super::setup::{Laptop, SHARED, Tool};
+use super::setup::{Laptop, Tool};
 use crate::Failure;
 use crate::edit::recipe::{Recipe, remote_command, variables};
 use crate::testbed::{run, run_on_terminal};
+
+/// The [shared connection](super::setup::SHARED), as seen from a checkout.
+const SHARED: &str = "-oControlPath=../../master";
 
 /// Commits everything in the current directory.
 pub const COMMIT: &str =
