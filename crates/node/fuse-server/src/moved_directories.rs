@@ -5,8 +5,9 @@
 //! the entry. The session makes one for each directory that this module reports.
 //!
 //! That lookup needs replies from home, so frames cannot wait for it as they do for an invalidation. `..` is therefore wrong for a
-//! few round trips. It stays wrong if home reports no single changes, or if the directory has one of the sandbox's mounts below it:
-//! under its new name, the entry would lose the protection that keeps those attached.
+//! few round trips. It stays wrong if home reports no single changes, or has evicted its descriptor of the directory and so cannot
+//! find it. It also does if the directory has one of the sandbox's mounts below it: under its new name, the entry would lose the
+//! protection that keeps those attached.
 
 use std::collections::BTreeSet;
 

@@ -23,6 +23,7 @@ const SHARED: &[&str] = &[
     "calls::programs::namespaces",
     "calls::programs::watches_of",
     "applications::projects::",
+    "files::moved_directories::",
     "files::writes::",
 ];
 

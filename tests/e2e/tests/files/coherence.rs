@@ -96,7 +96,6 @@ cases! {
     working_directories:
         home_changes(script!("coherence/working_directories.steps"));
     /// `getcwd` stays correct while home and guests rename and remove the directory and its ancestors.
-    moved_directory: Case::home(script!("coherence/moved_directory.sh")).seconds(20);
     where_it_works: Case::home_bash(WHERE).tools(&["python3"]).seconds(60);
     /// Sequential reads of a large file see home's changes.
     read_through [long]: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);

@@ -11,6 +11,7 @@ mod holding;
 mod live_names;
 mod lock_memory;
 mod mapped_stores;
+mod moved_directories;
 mod shared_files;
 mod trees;
 mod unpacking;
