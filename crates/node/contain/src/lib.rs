@@ -60,6 +60,7 @@ mod services;
 pub mod storage;
 mod sys;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::Duration;
@@ -95,6 +96,8 @@ pub struct Settings<'a> {
     pub terminal: Option<String>,
     /// Likewise for standard input, if that is the terminal.
     pub input: Option<String>,
+    /// Likewise for every inherited descriptor of the terminal.
+    pub terminal_proxies: BTreeSet<String>,
     /// A number above all of the job's inherited descriptors.
     pub first_free: RawFd,
     /// The most that each of the job's file systems in memory may hold.

@@ -53,6 +53,18 @@ for _ in range(20):
     (($(< count) > 0 && $(< count) < 10))
 }
 
+# The output is a pipe, so the job uses home's terminal. `ttyname` would otherwise search /dev for it.
+terminal_name() {
+    python3 -Sc 'import pty, sys; pty.spawn(sys.argv[1:])' bash -c "
+        afield run --on $node --contain sh -c 'name=\$(tty) && echo reached > \$name' <&2 > >(cat) &
+        wait \$!; afield explain --json \$! > explained" < /dev/null > output
+    grep -q reached output
+    python3 -Sc '
+import json
+waits = sum(it["trips"] for it in json.load(open("explained"))["paths"] if it["path"].startswith("/dev"))
+assert waits < 10, waits'
+}
+
 namespaces() {
     equal "$(run sh -c 'exec cat /proc/[0-9]*/comm' | xargs)" 'afield-init cat'
     equal "$(run grep TracerPid /proc/self/status)" $'TracerPid:\t0'

@@ -75,6 +75,7 @@ modes! {
     commands_name_the_option: |mode| scenario(mode, "reports");
     a_nested_command_runs_in_place: |mode| scenario(mode, "nested");
     edits_arrive_with_the_next_job [remote]: |mode| scenario(mode, "edits");
+    the_name_of_homes_terminal_needs_no_search [remote]: |mode| scenario(mode, "terminal_name");
     shells_and_children_do_not_wait [remote]: |mode| scenario(mode, "repetitions");
     only_named_ports_lead_home [remote]: |mode| scenario(mode, "network");
     one_watcher_covers_both_machines [local]: |mode| scenario(mode, "watching");

@@ -312,6 +312,13 @@ fn hide_sandbox(kept: Option<OwnedFd>, settings: &Settings) -> io::Result<OwnedF
         fs::create_dir(KEPT)?;
         attach(kept, KEPT.as_ref())?;
     }
+
+    // If the link in `/proc/self/fd` leads nowhere, `ttyname` inspects each of home's devices, and Node.js calls that at every start.
+    if settings.containment.relayed_terminal.is_none() {
+        for proxy in &settings.terminal_proxies {
+            std::os::unix::fs::symlink("/dev/tty", proxy)?;
+        }
+    }
     make_read_only(&CString::new(HIDDEN)?)?;
     Ok(hidden)
 }

@@ -133,6 +133,7 @@ pub(super) fn prepare(
         containment,
         pid: guest.spawn.pid,
         input: terminal.clone().find(|(_, number, _)| *number == 0).map(path),
+        terminal_proxies: terminal.clone().map(path).collect(),
         terminal: terminal.max().map(path),
         first_free: guest::first_free(&guest.spawn.descriptors),
         memory_bytes: terms.memory_bytes,
