@@ -330,7 +330,11 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
         root_name(&checkpoint),
         nodes.first().map_or_else(
             || "at home".to_owned(),
-            |NamedNode { name, .. }| format!("on {name}")
+            |NamedNode { name, place }| match schedule.node.as_ref().is_some_and(|lost| lost.place == *place)
+            {
+                true => format!("on {name} again, in a new session,"),
+                false => format!("on {name}"),
+            }
         ),
         repeated.as_secs_f64()
     );

@@ -204,11 +204,12 @@ pub fn extend_object((mut node, inventory): (serde_json::Value, &Inventory)) -> 
     node
 }
 
-/// Formats a node's devices as an indented table. A device whose name starts with `/` is omitted unless the
-/// node allows this home to use it.
+/// Formats a node's devices as an indented table. A device whose name starts with `/` is omitted unless this
+/// home can use it, since most machines have a `/dev/kvm` that their users have never asked for.
 pub fn table(inventory: &Inventory) -> String {
     let mut rows = vec![["DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)];
-    let is_listed = |device: &&Device| device.is_granted || !device.name.starts_with('/');
+    let is_listed =
+        |device: &&Device| device.is_granted && device.problem.is_none() || !device.name.starts_with('/');
     for device in inventory.devices.iter().filter(is_listed) {
         let detail = device.problem.as_ref().unwrap_or(&device.description);
         rows.push([device.name.clone(), state_of(device).to_owned(), detail.clone()]);

@@ -100,7 +100,7 @@ fn meaning(cause: Cause) -> &'static str {
             "The job created, renamed, removed or locked a file, which only home can confirm. To avoid\n  that, name the directory with --node-volume or --own, or in afield.toml."
         }
         Cause::HomeCall => {
-            "The job used something that exists only at home, such as a socket, the terminal, an\n  inherited pipe or a file in /proc. A job with --contain has fewer of these."
+            "The job used something that exists only at home, such as a file in /proc, or \"a descriptor\n  of home's\": a socket, the terminal or an inherited pipe. A job with --contain has fewer of these."
         }
     }
 }
@@ -172,17 +172,8 @@ fn object(explained: &Explained) -> serde_json::Value {
 fn text(explained: &Explained) -> String {
     let mut text = String::new();
     let command = printable(&explained.command);
-    let verb = if explained.ended { "took" } else { "has run for" };
-    let job_time = span(Duration::from_millis(explained.job_ms));
-    let _ = writeln!(text, "{} {command}", explained.pid);
-    let _ = writeln!(
-        text,
-        "{}; its job {} {verb} {job_time}, with {}",
-        printable(&location(&explained.node)),
-        explained.job,
-        counted(explained.processes, "process", "processes")
-    );
-    if let Some(why) = &explained.pinned {
+    let _ = writeln!(text, "{} {command}\n{}", explained.pid, whereabouts(explained));
+    if let Some(why) = explained.pinned.as_ref().filter(|_| !explained.ended) {
         let _ = writeln!(text, "stays on its node: {}", printable(why));
     }
     let (count, last) = &explained.moves;
@@ -223,18 +214,35 @@ fn text(explained: &Explained) -> String {
     if let Some(trip) = explained.round_trip.filter(|_| all > 0) {
         let _ = writeln!(
             text,
-            "\nA round trip takes {} now; in sequence they would take {}.",
+            "\nEach wait takes a round trip, now {}. One after the other, they add up to {}.",
             span(trip),
             span(trip.mul_f64(all as f64))
         );
     }
-    // Explain each cause that accounts for at least a tenth of the round trips.
     for cause in Cause::ALL {
-        if sum(of(&explained.all, cause)).trips * 10 >= all.max(1) {
-            let _ = writeln!(text, "\n{}:\n  {}", name(cause), meaning(cause));
+        if sum(of(&explained.all, cause)).trips > 0 {
+            let _ = writeln!(text, "\nA \"{}\" means:\n  {}", name(cause), meaning(cause));
         }
     }
     text
+}
+
+/// Says where the process runs, and for how long its job has run.
+fn whereabouts(explained: &Explained) -> String {
+    let job = match explained.job == explained.pid {
+        true => "the job".to_owned(),
+        false => format!("it is part of job {}, which", explained.job),
+    };
+    let verb = if explained.ended { "took" } else { "has run for" };
+    let time = span(Duration::from_millis(explained.job_ms));
+
+    // Home sees a contained job as one process, however many it has.
+    let processes = match explained.processes {
+        0 | 1 => String::new(),
+        count => format!(", with {count} processes"),
+    };
+    let place = printable(&location(&explained.node));
+    format!("{place}; {job} {verb} {time}{processes}")
 }
 
 fn waits(count: Count) -> String {
@@ -250,6 +258,12 @@ fn table(text: &mut String, lines: &[Line]) {
     if all.trips == 0 {
         return;
     }
+
+    let _ = writeln!(
+        text,
+        "  {:<38} {:>9} {:>7} {:>10}",
+        "FOR", "WAITS", "SHARE", "DATA"
+    );
     let mut row = |name: &str, count: Count| {
         let share = count.trips as f64 * 100.0 / all.trips as f64;
         let _ = writeln!(
@@ -361,25 +375,41 @@ mod tests {
         let text = text(&explained());
         let expected = "\
 12 cc1?x.c
-on far; its job 10 has run for 1.5 s, with 3 processes
+on far; it is part of job 10, which has run for 1.5 s, with 3 processes
 
 This process has waited for home 5 times:
+  FOR                                        WAITS   SHARE       DATA
   miss                                           5 100.0 %      500 B
     lookup                                       5 100.0 %      500 B
 
 The job has waited for home 42 times:
+  FOR                                        WAITS   SHARE       DATA
   miss                                          40  95.2 %    3.9 KiB
     lookup                                      30  71.4 %    2.9 KiB
     read                                        10  23.8 %     1000 B
   home call                                      2   4.8 %      200 B
     wait4                                        2   4.8 %      200 B
 
-A round trip takes 20.0 ms now; in sequence they would take 840.0 ms.
+Each wait takes a round trip, now 20.0 ms. One after the other, they add up to 840.0 ms.
 
-miss:
+A \"miss\" means:
 ";
         assert!(text.starts_with(expected), "{text}");
-        assert!(!text.contains("home call:"), "{text}");
+        assert!(text.contains("A \"home call\" means:"), "{text}");
+        assert!(!text.contains("revalidation"), "{text}");
+    }
+
+    #[test]
+    fn a_job_of_one_process_is_described_in_plain_words() {
+        let text = text(&Explained {
+            pid: Pid::new(10),
+            processes: 1,
+            ended: true,
+            pinned: Some("its job is tied to node far by --contain".to_owned()),
+            own: None,
+            ..explained()
+        });
+        assert!(text.contains("\non far; the job took 1.5 s\n\n"), "{text}");
     }
 
     #[test]

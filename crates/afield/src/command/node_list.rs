@@ -61,19 +61,17 @@ fn ask_about_priority(choices: &mut [NodeAdd], settings: &Settings) -> Result<()
                 .is_none_or(|options| !options.to_lowercase().contains("priority"))
     };
     let open: Vec<_> = choices.iter_mut().filter(is_open).collect();
-    let question = match &open[..] {
+    let machines = match &open[..] {
         [] => return Ok(()),
-        [one] => format!(
-            "May your jobs compete for the CPUs of {}?",
-            afield_text::printable(&one.name)
-        ),
-        many => format!(
-            "May your jobs compete for the CPUs of these {} machines?",
-            many.len()
-        ),
+        [one] => afield_text::printable(&one.name),
+        many => format!("these {} machines", many.len()),
     };
+    let question = format!(
+        "So as not to slow down other people, your jobs use only the CPU time that is idle on {machines}.\n\
+         Run them at normal priority instead, as ssh would?"
+    );
 
-    if agrees(&format!("{question} If not, they get only idle time."), false)? {
+    if agrees(&question, false)? {
         for choice in open {
             let others = choice.options.as_deref().unwrap_or_default();
             choice.options = Some(changed_options(others, "priority=normal").join(","));

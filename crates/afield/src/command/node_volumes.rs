@@ -92,8 +92,8 @@ impl<'a> Node<'a> {
         let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
         output(&format!("{}{} in all\n", table(&volumes), bytes(total)))?;
         let question = format!(
-            "A project may still exist if its disk is not mounted, or if it is on another machine that uses \
-             your afield key.\n\
+            "These projects are no longer at their paths on this machine. They may still exist on a disk that is not\n\
+             mounted, or on another machine to which you have copied afield's configuration.\n\
              Delete these volumes from node {name}?"
         );
         let answer = if is_agreed { Some(true) } else { ask(&question)? };

@@ -366,7 +366,16 @@ pub fn used_for(state: &NodeState) -> String {
 
 fn table(states: &[NodeState], caches: &[Option<CacheUsage>], inventories: &[Inventory]) -> String {
     const HEADINGS: [&str; 10] = [
-        "NODE", "STATE", "CPUS", "FREE", "MEMORY", "SPEED", "RTT", "CACHE", "GUESTS", "USED FOR",
+        "NODE",
+        "STATE",
+        "CPUS",
+        "FREE",
+        "MEMORY",
+        "SPEED",
+        "RTT",
+        "CACHE",
+        "PROCESSES",
+        "PROGRAMS",
     ];
     let row = |(state, cache): (&NodeState, &Option<CacheUsage>)| {
         let mut row = [const { String::new() }; 10];
@@ -411,43 +420,37 @@ fn table(states: &[NodeState], caches: &[Option<CacheUsage>], inventories: &[Inv
 }
 
 /// Formats the lines that `afield nodes` prints below a node's row: the node's kernel version, its CPU,
-/// the directions in which processes can migrate, and its grace period.
+/// any limits on migration, and its grace period.
 fn details(state: &NodeState) -> String {
     let Some(platform) = &state.platform else {
         return String::new();
     };
-    let moves = possible_moves(platform);
     let grace = platform.grace.map(format_duration);
-    let grace = grace.map(|time| format!("  keeps jobs for {time} while home is away (grace period)\n"));
-    printable(&format!(
-        "  Linux {}, {}; processes move {moves}",
-        platform.kernel, platform.cpu
-    )) + "\n"
-        + &grace.unwrap_or_default()
+    let grace = grace.map(|time| format!("It keeps jobs for {time} while home is away (grace period)."));
+
+    let system = format!("Linux {}, {}", platform.kernel, platform.cpu);
+    let lines = [system].into_iter().chain(limits_of_moves(platform)).chain(grace);
+    lines.map(|line| format!("  {}\n", printable(&line))).collect()
 }
 
-fn possible_moves(platform: &Platform) -> String {
+/// Returns a sentence for each direction in which not every process can move.
+fn limits_of_moves(platform: &Platform) -> Vec<String> {
     if platform.has_other_page_size() {
-        return format!(
-            "neither there nor back: it has {}K pages, unlike home",
+        return vec![format!(
+            "Running processes cannot move there or back, because it has {}K pages, unlike home.",
             platform.page_bytes >> 10
-        );
+        )];
     }
 
-    let outbound = match platform.outbound {
-        None => "there and back".to_owned(),
-        Some(hazard) if !hazard.is_avoidable() => format!("only elsewhere: it {hazard}"),
-        Some(hazard) => format!("there if started with --portable: it {hazard}"),
-    };
-    match platform.inbound {
-        None => outbound,
-        Some(hazard) if !hazard.is_avoidable() => {
-            format!("{outbound}; jobs started there cannot come home, which {hazard}")
-        }
-        Some(hazard) => {
-            format!("{outbound}; jobs started there need --portable to come home, which {hazard}")
-        }
-    }
+    let outbound = platform.outbound.map(|hazard| match hazard.is_avoidable() {
+        true => format!("A process needs --portable to move there, because the node {hazard}."),
+        false => format!("A process that started at home cannot move there, because the node {hazard}."),
+    });
+    let inbound = platform.inbound.map(|hazard| match hazard.is_avoidable() {
+        true => format!("A process that started there needs --portable to move home, because home {hazard}."),
+        false => format!("A process that started there cannot move home, because home {hazard}."),
+    });
+    outbound.into_iter().chain(inbound).collect()
 }
 
 /// Lays out a table. The first `text_columns` and the last column are aligned left, the others right.
@@ -528,10 +531,10 @@ mod tests {
         });
         assert_eq!(
             table(&states, &[cache, None, None], &[]),
-            "NODE STATE       CPUS FREE   MEMORY SPEED    RTT   CACHE GUESTS USED FOR\n\
-             fast open          16 10.5 30.0 GiB  1.00 300 µs 1.5 GiB      4 cc1 ×3, make\n\
-             gone unreachable                                                Connection refused\n\
-             old  draining      16 10.5 30.0 GiB  1.00 300 µs       -      4 cc1 ×3, make\n"
+            "NODE STATE       CPUS FREE   MEMORY SPEED    RTT   CACHE PROCESSES PROGRAMS\n\
+             fast open          16 10.5 30.0 GiB  1.00 300 µs 1.5 GiB         4 cc1 ×3, make\n\
+             gone unreachable                                                   Connection refused\n\
+             old  draining      16 10.5 30.0 GiB  1.00 300 µs       -         4 cc1 ×3, make\n"
         );
         assert_eq!(cpus(&states, 2), 18);
         assert!(cpus(&states[1..], 0) > 0);

@@ -98,7 +98,10 @@ pub(super) fn labels(process: &Process) -> String {
         }
         None => process.is_contained.then(|| "[contained] ".to_owned()),
     };
+    // Once its first process has ended, the rest of a contained job gets a new pid.
+    let is_leftover = process.is_contained && process.pid != process.job;
     way.into_iter()
+        .chain(is_leftover.then(|| "left running by: ".to_owned()))
         .chain(process.transfer.as_ref().map(|transfer| format!("[{transfer}] ")))
         .collect()
 }

@@ -8,7 +8,7 @@ use afield_link::devices::DeviceRequest;
 use afield_linux::Pid;
 use afield_proto::place::NamedNode;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
-use afield_proto::{agents, client};
+use afield_proto::{agents, client, progress};
 use afield_text::counted;
 use serde_json::json;
 
@@ -58,11 +58,11 @@ fn table(queued: &[Queued]) -> String {
     let width = queued
         .iter()
         .map(|job| machine(job).chars().count())
-        .fold(4, usize::max);
+        .fold("MACHINE".len(), usize::max);
 
     let mut text = format!(
-        "{:>7} {:>4} {:<width$} {:>8} COMMAND\n",
-        "PID", "PRIO", "FOR", "WAITS"
+        "{:>7} {:>8} {:<width$} {:>8} COMMAND\n",
+        "PID", "PRIORITY", "MACHINE", "WAITING"
     );
     for job in queued {
         let place = machine(job);
@@ -73,7 +73,7 @@ fn table(queued: &[Queued]) -> String {
         };
         let command = afield_text::printable(&job.command);
         text += &format!(
-            "{:>7} {:>4} {place:<width$} {waits:>8} {command}\n",
+            "{:>7} {:>8} {place:<width$} {waits:>8} {command}\n",
             job.pid, job.priority
         );
     }
@@ -190,8 +190,17 @@ pub fn wait(
     }
 }
 
-/// The status display of a queued job. In the foreground of a terminal it is one line updated in place. Otherwise it is
-/// printed once, and again for each new reason why jobs cannot start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Style {
+    /// One line that is updated in place.
+    InPlace,
+    /// A line at first, and another for each new reason why jobs cannot start.
+    Lines,
+    /// Only the lines with such a reason.
+    Quiet,
+}
+
+/// The status display of a queued job.
 #[derive(Default)]
 struct StatusLine {
     shown: bool,
@@ -203,30 +212,37 @@ struct StatusLine {
 impl StatusLine {
     fn show(&mut self, position: &Position) {
         let mut stderr = std::io::stderr();
+        let style = match rustix::termios::tcgetpgrp(&stderr) == Ok(rustix::process::getpgrp()) {
+            _ if progress::is_disabled() => Style::Quiet,
+            true => Style::InPlace,
+            // A background job would overwrite the shell's prompt.
+            false => Style::Lines,
+        };
+
+        // Status output is best-effort. A single write keeps the lines of jobs that share a log file apart.
+        let _ = stderr.write_all(self.update(position, style).as_bytes());
+    }
+
+    /// Returns what to print for a new position, which may be nothing.
+    fn update(&mut self, position: &Position, style: Style) -> String {
         let mut text = format!(
             "afield: queued (position {} of {})",
             position.before + 1,
             position.length
         );
-        let mut is_news = !self.shown;
+        let mut is_news = !self.shown && style != Style::Quiet;
         if let Some(trouble) = &position.trouble {
             text += &format!(": {trouble}");
             is_news |= self.blocked_reason.as_ref() != Some(trouble);
             self.blocked_reason = Some(trouble.clone());
         }
 
-        // A background job would overwrite the shell's prompt.
-        self.is_unfinished = rustix::termios::tcgetpgrp(&stderr) == Ok(rustix::process::getpgrp());
-        // Status output is best-effort.
-        let _ = if self.is_unfinished {
-            write!(stderr, "\r{text}\x1b[K")
-        } else if is_news {
-            // A single write keeps the lines of jobs that share a log file apart.
-            stderr.write_all(format!("{text}\n").as_bytes())
-        } else {
-            Ok(())
-        };
-        self.shown = true;
+        (self.shown, self.is_unfinished) = (true, style == Style::InPlace);
+        match style {
+            Style::InPlace => format!("\r{text}\x1b[K"),
+            _ if is_news => format!("{text}\n"),
+            _ => String::new(),
+        }
     }
 
     fn end(&mut self) {
@@ -243,6 +259,38 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_the_foreground_shows_each_position() {
+        let printed = |style| {
+            let mut line = StatusLine::default();
+            let steps = [
+                (2, None),
+                (1, None),
+                (1, Some("big is down")),
+                (0, Some("big is down")),
+            ];
+            steps.map(|(before, trouble)| {
+                let position = Position {
+                    before,
+                    length: 3,
+                    trouble: trouble.map(str::to_owned),
+                };
+                line.update(&position, style)
+            })
+        };
+
+        let reason = "afield: queued (position 2 of 3): big is down\n";
+        assert_eq!(printed(Style::Quiet), ["", "", reason, ""]);
+        assert_eq!(
+            printed(Style::Lines),
+            ["afield: queued (position 3 of 3)\n", "", reason, ""]
+        );
+        assert_eq!(
+            printed(Style::InPlace)[1],
+            "\rafield: queued (position 2 of 3)\x1b[K"
+        );
+    }
+
+    #[test]
     fn jobs_that_need_home_are_marked() {
         let job = |pid, needs_home: bool| Queued {
             pid: Pid::new(pid),
@@ -255,7 +303,7 @@ mod tests {
         };
         assert_eq!(
             table(&[job(7, true), job(4711, false)]),
-            "    PID PRIO FOR     WAITS COMMAND\n      7   -3 home    00:00 make?-j4\n   4711   -3 any     00:00 make?-j4\n"
+            "    PID PRIORITY MACHINE  WAITING COMMAND\n      7       -3 home       00:00 make?-j4\n   4711       -3 any        00:00 make?-j4\n"
         );
     }
 }

@@ -73,12 +73,31 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
 
     text.push_str(&format!("{}/man[15]/afield*\n", manuals.display()));
     text.push_str(
-        "\nIn new shells, Tab completes afield's commands. zsh needs the directory of `_afield` in its `fpath`.\n\
-         To lend this machine to others while you are logged in, run: systemctl --user enable --now afield-node\n",
+        "\nThe service is off, and you need it only to lend this machine to others. To do that, run\n\
+         `systemctl --user enable --now afield-node`.\n\n",
     );
+    text.push_str(&completion_advice(&places.share));
     text.push_str(&manual_advice(&manuals));
     output(&text)?;
     Ok(0)
+}
+
+/// Returns whether the user's login shell is `name`.
+fn is_shell(name: &str) -> bool {
+    std::env::var_os("SHELL").is_some_and(|shell| Path::new(&shell).ends_with(name))
+}
+
+/// Unlike bash and fish, zsh searches no directory of the user's for completions.
+fn completion_advice(share: &Path) -> String {
+    if !is_shell("zsh") {
+        return "In new shells, Tab completes afield's commands.\n".to_owned();
+    }
+
+    let directory = afield_text::shell_word(&share.join("zsh/site-functions"));
+    format!(
+        "To make Tab complete afield's commands, add this line to ~/.zshrc, before `compinit`:\n\n    \
+         fpath=({directory} $fpath)\n\n"
+    )
 }
 
 /// Asks man whether it finds the pages in `manuals`, and says what to do if not. man derives its directories from
@@ -104,10 +123,9 @@ fn manual_advice(manuals: &Path) -> String {
 
     // If MANPATH is unset, these leave an empty entry, which stands for the system's directories.
     let directory = afield_text::shell_word(manuals);
-    let shell = std::env::var_os("SHELL").map(PathBuf::from).unwrap_or_default();
-    let line = match shell.file_name().and_then(|name| name.to_str()) {
-        Some("fish") => format!("set -gx MANPATH {directory} \"$MANPATH\""),
-        _ => format!("export MANPATH={directory}:\"${{MANPATH-}}\""),
+    let line = match is_shell("fish") {
+        true => format!("set -gx MANPATH {directory} \"$MANPATH\""),
+        false => format!("export MANPATH={directory}:\"${{MANPATH-}}\""),
     };
     format!(
         "man does not find these pages yet. To make `man afield` work, run this line, and add it to your shell's\n\

@@ -319,7 +319,7 @@ fn trusted_nodes(path: &Path, mut names: BTreeSet<String>) -> Verdict {
     let nodes = TrustedNodes::load(path).map_err(|error| error.to_string())?;
     names.extend(nodes.all().iter().map(|node| node.name.clone()));
     Ok(match names.is_empty() {
-        true => "none yet (`afield node add`)".to_owned(),
+        true => "none yet; `afield node add USER@HOST` adds one".to_owned(),
         false => Vec::from_iter(names).join(", "),
     })
 }
@@ -330,7 +330,7 @@ fn admitted_homes(path: &Path) -> Verdict {
         return Err(mistake);
     }
     Ok(match homes.homes().count() {
-        0 => "none yet (`afield trust admit`)".to_owned(),
+        0 => "none, and none are needed unless you lend this machine without ssh".to_owned(),
         count => count.to_string(),
     })
 }

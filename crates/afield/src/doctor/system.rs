@@ -29,7 +29,9 @@ pub(super) fn findings(kernel: &str) -> Vec<Finding> {
     if let Some(container) = container {
         let option = "--cap-add SYS_PTRACE";
         let result = match features::check_capture() {
-            Ok(()) => Ok(format!("{container:?}")),
+            Ok(()) => Ok(format!(
+                "{container:?} confines this shell, but lets afield inspect processes"
+            )),
             Err(_) => Err(format!("{container:?} keeps afield from inspecting processes")),
         };
         add(

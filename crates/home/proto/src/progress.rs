@@ -33,9 +33,14 @@ pub fn disable() {
     IS_QUIET.store(true, Ordering::Release);
 }
 
+/// Returns whether [`disable`] has been called.
+pub fn is_disabled() -> bool {
+    IS_QUIET.load(Ordering::Acquire)
+}
+
 /// Returns whether standard error is a terminal with control sequences, which no editor, pager or other job is using.
 fn may_draw() -> bool {
-    !IS_QUIET.load(Ordering::Acquire)
+    !is_disabled()
         && tcgetpgrp(io::stderr()) == Ok(rustix::process::getpgrp())
         && tcgetattr(io::stderr()).is_ok_and(|modes| modes.local_modes.contains(LocalModes::ICANON))
         && std::env::var_os("TERM").is_none_or(|name| name != "dumb")

@@ -218,6 +218,7 @@ listing() {
     grep -Eq -- '- [0-9]+ \[port 7005\] python3 .* server 7005$' table
     grep -q -- "- $(cut -d' ' -f3 shared) sleep 1000$" table
     equal "$(grep -cF '[contained in work]' table) $(grep -cF '[contained]' table)" '2 1'
+    equal "$(grep -c 'left running by: .* build 1$' table) $(grep -c 'left running' table)" '1 1'
     equal "$(ps_json 'sorted([port for member in it["processes"] for port in member["ports"]] for it in jobs)')" '[[], [7001], [7005]]'
     equal "$(ps_json '{it["container"]["project"] for it in jobs if it["container"]}')" "{'$PWD'}"
 

@@ -276,7 +276,7 @@ fn the_log_tells_the_story_of_each_process() {
     );
     assert_eq!(
         printed,
-        "place on node: selected by --on, AFIELD_ON or --queue: sh job\n\
+        "place on node: selected by --on, AFIELD_ON, --queue or a volume: sh job\n\
          start on node: sh job\n\
          end on node: signal 15: sh job\n\
          start on node: forked by PARENT\n\

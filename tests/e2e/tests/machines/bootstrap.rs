@@ -450,7 +450,7 @@ fn gated(site: &Site) {
     let terminal = site
         .arena
         .open_terminal(&site.script(script), &site.arena.work(), (50, 200));
-    terminal.until("compete for the CPUs of");
+    terminal.until("at normal priority instead");
     terminal.keys("y\r");
     terminal.until("0-end");
     site.write("visited", "");

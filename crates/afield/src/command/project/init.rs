@@ -50,7 +50,7 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
         ))
     } else {
         output(&format!(
-            "{name} does not apply yet: check it, then run `afield init --approve`\n"
+            "{name} does not apply yet, so your jobs ignore it. Edit it if you like; `afield init --approve` turns it on.\n"
         ))
     }
 }

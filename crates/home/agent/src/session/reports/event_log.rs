@@ -42,7 +42,7 @@ impl EventLog {
         let reason = match request.is_named {
             _ if request.supervisor.is_some() => return,
             _ if request.instances > 1 => "the least loaded instance of the node",
-            true => "selected by --on, AFIELD_ON or --queue",
+            true => "selected by --on, AFIELD_ON, --queue or a volume",
             false => "the default node",
         };
         let text = format!("{reason}: {}", deputy.status.lock().program.command);
