@@ -5,5 +5,5 @@ move node --force
 where
 move home
 stop
-afield nodes | grep -c "^  Linux $(uname -r), .*--portable: it lacks sse4_2"
+afield nodes | grep -A1 "^  Linux $(uname -r), " | grep -c "needs --portable to move there, because the node lacks sse4_2"
 afield nodes --json | grep -o 'can_move[^,]*' | sort
