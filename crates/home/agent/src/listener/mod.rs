@@ -478,13 +478,8 @@ impl Listener {
         let refuse = |why| tell(ToDeputy::Refused(why));
 
         // A nested `afield run`: the caller is already a guest.
-        let of_guest = |session: &Arc<Session>| {
-            let deputy = session.guests.deputy(pid);
-            // A confined guest cannot connect, so this is a deputy that tries again. It must not execute the program.
-            !session.guests.is_over()
-                && !session.export.view().confines()
-                && deputy.is_some_and(|deputy| deputy.phase().has_started())
-        };
+        // A confined guest cannot connect, so whoever has its pid must not execute the program.
+        let of_guest = |session: &Arc<Session>| session.runs(pid) && !session.export.view().confines();
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
             let layers = |view: &View| View {
                 exclusive: None,

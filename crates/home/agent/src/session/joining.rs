@@ -2,11 +2,21 @@
 
 use std::sync::Arc;
 
+use afield_life::home::Phase;
+use afield_linux::Pid;
+
 use super::{JoinError, Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::{Effect, Life, LifeEvent};
 
 impl Session {
+    /// Returns whether `pid` is a guest that runs on this node. A deputy is registered for longer than that: one whose
+    /// program could not be executed may ask to start another before home has seen its first channel close.
+    pub(crate) fn runs(&self, pid: Pid) -> bool {
+        let deputy = self.guests.deputy(pid);
+        !self.guests.is_over() && deputy.is_some_and(|deputy| deputy.phase() == Phase::Running)
+    }
+
     /// Registers a deputy whose guest runs on this node. If the connection to the node has already ended,
     /// registers nothing and returns the reason.
     pub fn register(&self, entry: &Arc<DeputyEntry>) -> Result<Option<String>, SessionError> {

@@ -684,6 +684,24 @@ fn a_program_that_cannot_be_executed_is_not_killed() {
     assert!(matches!(node.control(), RecordedCall::Kill(pid) if pid.get() == 4_000_007));
 }
 
+/// Otherwise it would pass for a nested `afield run`, and execute the shell for its script at home.
+#[test]
+fn a_deputy_that_tries_again_is_no_guest() {
+    let (mut node, pid) = (Node::new(), Pid::new(4_000_008));
+    let error = SpawnError {
+        step: afield_link::wire::SpawnStep::Execute,
+        errno: Errno::ENOEXEC,
+    };
+
+    let _first = node.start_job_that(pid, Err(error));
+    assert!(node.session.guests.deputy(pid).is_some());
+    assert!(!node.session.runs(pid));
+
+    let _second = node.start_job(pid);
+    assert!(node.session.runs(pid));
+    node.ping();
+}
+
 #[test]
 fn each_refusal_is_reported_once() {
     let mut node = Node::new();
