@@ -14,6 +14,7 @@ mod installers;
 mod known;
 mod large_trees;
 mod locks;
+mod moved_files;
 mod prefetch;
 mod round_trips;
 
