@@ -478,7 +478,7 @@ impl Listener {
         let refuse = |why| tell(ToDeputy::Refused(why));
 
         // A nested `afield run`: the caller is already a guest.
-        // A confined guest cannot connect, so whoever has its pid must not execute the program.
+        // A confined guest cannot connect, so a caller with its pid must not execute the program.
         let of_guest = |session: &Arc<Session>| session.runs(pid) && !session.export.view().confines();
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
             let layers = |view: &View| View {
