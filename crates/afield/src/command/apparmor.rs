@@ -12,6 +12,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use afield_linux::atomic_file::{self, Options, TemporaryName};
+
 use super::output;
 use crate::failure::{Failure, error_text};
 
@@ -135,10 +137,12 @@ fn check_owners(path: &Path) -> Result<(), Failure> {
 /// Writes a file atomically, since a node may be executing it.
 fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let partial = path.with_file_name(".afield.new");
-    fs::write(&partial, contents)?;
-    fs::set_permissions(&partial, Permissions::from_mode(mode))?;
-    fs::rename(partial, path)
+
+    // AppArmor would load a leftover in its directory, unless that is hidden.
+    atomic_file::replace_with(path, Options::PLAIN.through(TemporaryName::Reused), |file| {
+        file.write_all(contents)?;
+        file.set_permissions(Permissions::from_mode(mode))
+    })
 }
 
 fn remove_obsolete_profiles() -> Result<(), Failure> {

@@ -8,11 +8,11 @@
 //! cause an id and epoch to be reused, so the epoch need not be synced to disk.
 
 use std::fs;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::OnceLock;
 
+use afield_linux::atomic_file::{self, Options, TemporaryName};
 use afield_linux::proc;
 
 /// Identifies one run of the agent, so that a node can tell a restarted agent from its predecessors.
@@ -71,15 +71,13 @@ impl Incarnation {
                 epoch: 1,
             },
         };
-        let part = directory.join(format!("{FILE}.part"));
-        let mut file = fs::File::options()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .mode(0o600)
-            .open(&part)?;
-        writeln!(file, "{:016x} {} {boot}", next.home, next.epoch)?;
-        fs::rename(&part, &path)?;
+
+        let text = format!("{:016x} {} {boot}\n", next.home, next.epoch);
+        atomic_file::replace(
+            &path,
+            text.as_bytes(),
+            Options::PRIVATE.through(TemporaryName::Reused),
+        )?;
         Ok(next)
     }
 
@@ -116,7 +114,7 @@ mod tests {
             assert_eq!((next.home, next.epoch), (first.home, epoch));
         }
         // A crash between writing and renaming leaves the old file in place.
-        fs::write(directory.join("incarnation.part"), "0 0").unwrap();
+        fs::write(directory.join(".incarnation.part"), "0 0").unwrap();
         assert_eq!(Incarnation::begin(&directory).unwrap().epoch, 5);
         for damage in [
             "",

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use afield_linux::Pid;
+use afield_linux::atomic_file::{self, Options, TemporaryName};
 use serde::{Deserialize, Serialize};
 
 use crate::channel;
@@ -102,12 +103,8 @@ pub struct Schedule {
 impl Schedule {
     /// Writes the [`resume_file`] at `path`.
     pub fn store(&self, path: &Path) -> io::Result<()> {
-        let temporary = path.with_extension("new");
-        fs::write(
-            &temporary,
-            afield_link::wire::encode(self).map_err(io::Error::other)?,
-        )?;
-        fs::rename(temporary, path)
+        let bytes = afield_link::wire::encode(self).map_err(io::Error::other)?;
+        atomic_file::replace(path, &bytes, Options::PLAIN.through(TemporaryName::Reused))
     }
 
     /// Reads and removes the [`resume_file`] at `path`.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use afield_link::control::Availability;
 use afield_linux::Pid;
 use afield_linux::arch::page_bytes;
+use afield_linux::atomic_file::{self, Options};
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
 use afield_sched::{
@@ -553,20 +554,14 @@ impl Placer {
             std::fs::create_dir_all(folder)?;
         }
         if self.nodes.len() > 1 {
-            replace(
+            atomic_file::replace(
                 &self.file.with_file_name(HOLDERS_FILE),
                 &self.planner.holders.encode(),
+                Options::PLAIN,
             )?;
         }
-        replace(&self.file, &profiles.encode())
+        atomic_file::replace(&self.file, &profiles.encode(), Options::PLAIN)
     }
-}
-
-/// Atomically replaces the contents of `file`.
-pub fn replace(file: &Path, contents: &[u8]) -> io::Result<()> {
-    let beside = file.with_extension(Pid::current().to_string());
-    std::fs::write(&beside, contents)?;
-    std::fs::rename(&beside, file)
 }
 
 /// Reads programs' resource usage in past runs from `file`. Returns `None` if the file is missing or invalid.

@@ -29,11 +29,11 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use afield_link::contents::{CHUNK_BYTES, Hash, hash};
 use afield_linux::Errno;
+use afield_linux::atomic_file::{self, Options, TemporaryName};
 use rustix::fs::Advice;
 use thiserror::Error;
 use tracing::{debug, warn};
@@ -99,8 +99,6 @@ pub struct Store {
     quota: CacheQuota,
     /// The limit for this home alone.
     share: Option<CacheQuota>,
-    /// Counter for naming temporary files.
-    next: AtomicU64,
     /// The files that are not cached, because the node mounts them too.
     pub direct: DirectAccess,
     /// Set if the home may use copies of its files in the node's account.
@@ -135,7 +133,6 @@ impl Store {
             directory,
             quota: store_quota,
             share: None,
-            next: AtomicU64::new(0),
             direct: DirectAccess::default(),
             account: None,
         })
@@ -300,7 +297,7 @@ impl Store {
             }
             quota.reserve(piece.len() as u64)?;
 
-            if let Err(error) = self.write(path, piece) {
+            if let Err(error) = Self::write(path, piece) {
                 // The free space has not shown this limit, and the user's files need room below it.
                 if matches!(
                     error.kind(),
@@ -314,41 +311,23 @@ impl Store {
         Ok(missing.len())
     }
 
-    fn write(&self, path: &Path, piece: &[u8]) -> io::Result<()> {
+    fn write(path: &Path, piece: &[u8]) -> io::Result<()> {
         let Some(folder) = path.parent() else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
 
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let unfinished = folder.join(format!("{}{}-{number}", quota::UNFINISHED, std::process::id()));
-        let create = || {
-            OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&unfinished)
+        let options = Options::PRIVATE.through(TemporaryName::Prefixed(quota::UNFINISHED));
+        let fill = |file: &mut File| {
+            file.write_all(piece)?;
+            file.set_permissions(Permissions::from_mode(0o600))
         };
-        let mut file = match create() {
+        match atomic_file::replace_with(path, options, fill) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-                create()?
+                atomic_file::replace_with(path, options, fill)
             }
-            // Left by a process with the same pid, earlier or in another pid namespace.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                fs::remove_file(&unfinished)?;
-                create()?
-            }
-            other => other?,
-        };
-
-        let written = file
-            .write_all(piece)
-            .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
-            .and_then(|()| fs::rename(&unfinished, path));
-        if written.is_err() {
-            remove(&unfinished);
+            written => written,
         }
-        written
     }
 }
 

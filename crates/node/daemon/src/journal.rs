@@ -19,6 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use afield_linux::atomic_file::{self, Options};
 use afield_linux::proc::{self, Stat};
 use afield_linux::{Pid, pidfd};
 use afield_sync::Mutex;
@@ -493,13 +494,10 @@ fn read_short(path: &Path) -> Option<String> {
 
 /// Replaces a file's contents atomically.
 fn write_atomically(path: &Path, text: &str) -> Result<(), JournalError> {
-    let part = path.with_extension(format!("part{}", std::process::id()));
-    fs::write(&part, text)
-        .and_then(|()| fs::rename(&part, path))
-        .map_err(|source| JournalError::Io {
-            path: path.to_owned(),
-            source,
-        })
+    atomic_file::replace(path, text.as_bytes(), Options::PLAIN).map_err(|source| JournalError::Io {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 fn remove(path: &Path) {

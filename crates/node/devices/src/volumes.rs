@@ -18,7 +18,7 @@ mod writers;
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -27,6 +27,7 @@ use std::time::Instant;
 
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_link::secure::Fingerprint;
+use afield_linux::atomic_file::{self, Options};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
 use crate::describe;
@@ -183,16 +184,10 @@ fn forget(folder: &Path) -> io::Result<()> {
 
 fn create(folder: &Path, target: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let draft = folder.join(format!("{RECORD}.{}", std::process::id()));
-    let mut file = File::create(&draft)?;
-    file.write_all(&[FORMAT, target.as_os_str().as_bytes()].concat())?;
-    file.sync_data()?;
+    let record = [FORMAT, target.as_os_str().as_bytes()].concat();
 
-    // Unlike a rename, this does not replace a record that another session has locked.
-    match fs::hard_link(&draft, folder.join(RECORD)) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => fs::remove_file(draft),
-    }
+    // Another session may have created and locked the record.
+    atomic_file::create(&folder.join(RECORD), &record, Options::PLAIN.synced()).map(drop)
 }
 
 /// Returns a volume's open record, and the path in it.

@@ -1,9 +1,10 @@
 //! Interfaces to the Linux kernel that both home and nodes use.
 //!
-//! They cover `/proc`, cgroups, pidfds, ptrace, call injection and seccomp. Registers, call numbers and CPU
-//! features are in `arch`. This crate never assumes that a name is UTF-8.
+//! They cover `/proc`, cgroups, pidfds, ptrace, call injection, seccomp and atomic writes of files. Registers, call
+//! numbers and CPU features are in `arch`. This crate never assumes that a name is UTF-8.
 
 pub mod arch;
+pub mod atomic_file;
 pub mod cgroup;
 mod errno;
 mod ids;

@@ -12,11 +12,12 @@ use std::time::{Duration, Instant, SystemTime};
 use afield_link::secure::Fingerprint;
 use afield_link::undelivered::{Action, Chunk, Detached, KeptFile, LISTED_MAX, Leftovers, Target};
 use afield_linux::Pid;
+use afield_linux::atomic_file::{self, Options};
 use tracing::{debug, warn};
 
 use crate::format::{self, Description, Header, Reader, Record};
 use crate::ledger::Batch;
-use crate::{checked, existing, make_directory, names, now_ms, remove, replace, sync_directory, used_bytes};
+use crate::{checked, existing, make_directory, names, now_ms, remove, sync_directory, used_bytes};
 
 const NAME: &str = "undelivered";
 const CHUNK_BYTES: u64 = 256 << 10;
@@ -379,7 +380,9 @@ impl Claim {
     pub fn publish(&mut self, session: Option<Detached>) -> io::Result<()> {
         match &session {
             _ if session == self.published => {}
-            Some(session) => replace(&self.file("jobs")?, &serde_json::to_vec(session)?)?,
+            Some(session) => {
+                atomic_file::replace(&self.file("jobs")?, &serde_json::to_vec(session)?, Options::PLAIN)?
+            }
             None => remove(&self.file("jobs")?)?,
         }
         self.published = session;

@@ -85,10 +85,3 @@ fn make_directory(path: &Path) -> io::Result<()> {
 fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
-
-/// Replaces a file's contents atomically.
-fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let draft = path.with_extension(format!("draft{}", rustix::thread::gettid().as_raw_nonzero()));
-    let replaced = fs::write(&draft, contents).and_then(|()| fs::rename(&draft, path));
-    replaced.and(remove(&draft))
-}

@@ -12,14 +12,13 @@ use std::time::{Duration, SystemTime};
 
 use afield_link::origin;
 use afield_link::undelivered::{Detached, KeptFile, Target};
+use afield_linux::atomic_file::{self, Options, TEMPORARY_SUFFIX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use crate::format::{Description, Position, Reader, Record};
-use crate::{
-    checked, epoch_ms, existing, make_directory, names, now_ms, remove, replace, sync_directory, used_bytes,
-};
+use crate::{checked, epoch_ms, existing, make_directory, names, now_ms, remove, sync_directory, used_bytes};
 
 /// No node can fill home's disk beyond this. Further files stay on that node.
 const NODE_BYTES_MAX: u64 = 4 << 30;
@@ -237,8 +236,8 @@ impl Store {
         let folder = self.folder(node);
         let path = folder.join(format!("{}.writes", checked(&kept.name)?));
         make_directory(&folder)?;
-        for name in names(&folder, ".part")? {
-            let draft = folder.join(name + ".part");
+        for name in names(&folder, TEMPORARY_SUFFIX)? {
+            let draft = folder.join(name + TEMPORARY_SUFFIX);
             let changed = existing(draft.metadata().and_then(|draft| draft.modified()))?;
             if changed.is_some_and(|time| time.elapsed().is_ok_and(|age| age > ABANDONED_AGE)) {
                 remove(&draft)?;
@@ -250,9 +249,8 @@ impl Store {
             ));
         }
 
-        let draft = path.with_extension(format!("{}.part", std::process::id()));
-        let mut copy = || {
-            let (mut file, mut offset) = (File::create(&draft)?, 0);
+        atomic_file::replace_with(&path, Options::PLAIN.synced(), |file| {
+            let mut offset = 0;
             while offset < kept.bytes {
                 let data = read(offset)?;
                 offset += data.len() as u64;
@@ -264,13 +262,11 @@ impl Store {
                 }
                 file.write_all(&data)?;
             }
-            file.sync_all()?;
             if is_restricted {
                 File::create(path.with_extension(RESTRICTED))?.sync_all()?;
             }
-            fs::rename(&draft, &path)
-        };
-        copy().and(remove(&draft))?;
+            Ok(())
+        })?;
 
         folder.ancestors().take(3).try_for_each(sync_directory)?;
         Ok(path)
@@ -290,7 +286,7 @@ impl Store {
         }
 
         make_directory(&folder)?;
-        replace(&path, &text)?;
+        atomic_file::replace(&path, &text, Options::PLAIN)?;
         path.ancestors()
             .take(4)
             .try_for_each(|path| File::open(path)?.sync_all())?;
@@ -356,7 +352,8 @@ impl Store {
             return remove(&self.own_file(node, "jobs"));
         }
         make_directory(&self.folder(node))?;
-        replace(&self.own_file(node, "jobs"), &serde_json::to_vec(sessions)?)
+        let text = serde_json::to_vec(sessions)?;
+        atomic_file::replace(&self.own_file(node, "jobs"), &text, Options::PLAIN)
     }
 
     /// Returns those sessions as of the last contact with their nodes, unless their grace period is over.

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_link::contents::Hash;
+use afield_linux::atomic_file::{self, Options, TemporaryName};
 use serde::{Deserialize, Serialize};
 
 use super::stage::DRAFT_PREFIX;
@@ -267,13 +268,8 @@ impl Locked {
     }
 
     pub fn save(&self) -> Result<(), Cause> {
-        let draft = self.path.with_extension("new");
-        let write = || {
-            let mut file = File::create(&draft)?;
-            file.write_all(&serde_json::to_vec(&self.record)?)?;
-            file.sync_data()?;
-            fs::rename(&draft, &self.path)
-        };
+        let options = Options::PLAIN.synced().through(TemporaryName::Reused);
+        let write = || atomic_file::replace(&self.path, &serde_json::to_vec(&self.record)?, options);
         write().map_err(in_state(&self.path))
     }
 }

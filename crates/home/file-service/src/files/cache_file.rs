@@ -1,8 +1,10 @@
 //! Reads and replaces the files in which an agent leaves its caches for the next one.
 
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+
+use afield_linux::atomic_file::{self, Options};
 
 /// Returns `None` if there is no such file.
 pub(super) fn read(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
@@ -16,9 +18,6 @@ pub(super) fn read(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
 
 /// Replaces the file atomically.
 pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}", std::process::id()));
-    let fresh = path.with_file_name(name);
     if let Some(directory) = path.parent() {
         std::fs::DirBuilder::new()
             .recursive(true)
@@ -26,18 +25,5 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
             .create(directory)?;
     }
 
-    let written = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&fresh)
-        .and_then(|mut file| file.write_all(bytes))
-        .and_then(|()| std::fs::rename(&fresh, path));
-    if written.is_err()
-        && let Err(error) = std::fs::remove_file(&fresh)
-    {
-        tracing::debug!("cannot remove {fresh:?}: {error}");
-    }
-    written
+    atomic_file::replace(path, bytes, Options::PRIVATE)
 }

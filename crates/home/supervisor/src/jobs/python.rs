@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use afield_image::python::{add_module, is_interpreter};
+use afield_linux::atomic_file::{self, Options};
 use afield_linux::{Pid, ptrace};
 
 use crate::caller;
@@ -24,7 +25,7 @@ pub fn install_python_module(directory: &Path) -> io::Result<()> {
     let file = directory.join("sitecustomize.py");
     if !fs::read(&file).is_ok_and(|old| old == MODULE) {
         fs::create_dir_all(directory)?;
-        crate::placing::replace(&file, MODULE)?;
+        atomic_file::replace(&file, MODULE, Options::PLAIN)?;
     }
     Ok(())
 }

@@ -3,11 +3,12 @@
 //! The record is a file of its own, so that earlier releases still open the volume.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use afield_link::resources::{DIRECTORIES_MAX, Project, Volume};
+use afield_linux::atomic_file::{self, Options};
 
 use super::{DATA, VolumeError, Volumes, at, describe_folder, forget, read_record};
 
@@ -101,11 +102,8 @@ fn parse(text: &str) -> Option<Project> {
 }
 
 fn write(folder: &Path, project: Project) -> io::Result<()> {
-    let draft = folder.join(format!("{PROJECT}.{}", rustix::thread::gettid().as_raw_nonzero()));
-    let mut file = File::create(&draft)?;
-    writeln!(file, "{} {} {}", project.levels, project.inode, project.birth_ns)?;
-    file.sync_data()?;
-    fs::rename(draft, folder.join(PROJECT))
+    let text = format!("{} {} {}\n", project.levels, project.inode, project.birth_ns);
+    atomic_file::replace(&folder.join(PROJECT), text.as_bytes(), Options::PLAIN.synced())
 }
 
 pub(super) fn remove(folder: &Path) -> io::Result<()> {

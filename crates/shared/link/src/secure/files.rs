@@ -5,9 +5,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
-use afield_linux::Pid;
+use afield_linux::atomic_file::{self, Options};
 use thiserror::Error;
 
 /// Error from accessing a file that holds a private key or a list of trusted peers.
@@ -137,55 +136,25 @@ fn make_folder(path: &Path) -> Result<(), FileError> {
         .map_err(failed(folder))
 }
 
-/// Writes a temporary file next to `path`, with mode 0600, and returns its path.
-fn write_temporary(path: &Path, bytes: &[u8]) -> Result<PathBuf, FileError> {
-    static COUNT: AtomicU32 = AtomicU32::new(0);
-    make_folder(path)?;
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(
-        ".{}.{}",
-        Pid::current(),
-        COUNT.fetch_add(1, Ordering::Relaxed)
-    ));
-    let beside = PathBuf::from(name);
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600);
-    let written = options.open(&beside).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync_all()
-    });
-    if let Err(source) = written {
-        let _ = fs::remove_file(&beside);
-        return Err(FileError::Io { path: beside, source });
-    }
-    Ok(beside)
-}
-
-/// Atomically creates a file unless it exists. Returns true if this call created it.
+/// Atomically creates a file with mode 0600, unless it exists. Returns true if this call created it.
 pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
-    let beside = write_temporary(path, text.as_bytes())?;
-    let linked = fs::hard_link(&beside, path);
-    let _ = fs::remove_file(&beside);
-    match linked {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-        Err(error) => Err(failed(path)(error)),
-    }
+    make_folder(path)?;
+    atomic_file::create(path, text.as_bytes(), Options::PRIVATE.synced()).map_err(failed(path))
 }
 
 /// Atomically replaces a file's contents, preserving its owner, its mode and symbolic links to it.
 fn replace(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let beside = write_temporary(path, bytes)?;
-    if let Ok(old) = fs::metadata(path) {
-        // On failure, the file remains private to this user.
-        let _ = std::os::unix::fs::chown(&beside, Some(old.uid()), Some(old.gid()))
-            .and_then(|()| fs::set_permissions(&beside, old.permissions()));
-    }
-    fs::rename(&beside, path).map_err(|error| {
-        let _ = fs::remove_file(&beside);
-        failed(path)(error)
-    })
+    let write = |file: &mut File| {
+        file.write_all(bytes)?;
+        if let Ok(old) = fs::metadata(path) {
+            // On failure, the file remains private to this user.
+            let _ = std::os::unix::fs::fchown(&*file, Some(old.uid()), Some(old.gid()))
+                .and_then(|()| file.set_permissions(old.permissions()));
+        }
+        Ok(())
+    };
+    atomic_file::replace_with(path, Options::PRIVATE.synced(), write).map_err(failed(path))
 }
 
 /// Updates a file under a lock that excludes other processes. `change` receives the current text, which is
@@ -229,6 +198,21 @@ pub fn change_with<T, E: From<FileError>>(
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_change_keeps_the_mode_and_symbolic_links() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, link) = (folder.path().join("file"), folder.path().join("link"));
+        change(&path, |_| Ok(("old".to_owned(), ()))).unwrap();
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+
+        change(&link, |_| Ok(("new".to_owned(), ()))).unwrap();
+        assert!(link.is_symlink());
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o644);
+    }
 
     #[test]
     fn files_of_others_are_refused() {
