@@ -1,7 +1,7 @@
 //! The main loop of a deputy.
 
 use std::ffi::CString;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use afield_link::frame::{Frame, Kind};
 use afield_link::wire;
 use afield_linux::{Errno, Pid};
 use afield_proto::channel::{ChannelError, Incoming, Received};
-use afield_proto::messages::{FromDeputy, LossCause, Lost, ToDeputy};
+use afield_proto::messages::{FromDeputy, LockRequest, LossCause, Lost, RestoreSpec, ToDeputy};
 use afield_proto::runtime::RuntimeDir;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::Mode;
@@ -225,28 +225,8 @@ impl MainLoop {
                 name,
                 arguments,
                 capabilities,
-            } => {
-                deputy.signals.dispositions().reset();
-                semaphores::close_semaphores(&deputy.open_files);
-                if let Some(Err(errno)) = capabilities.map(rights::set_capabilities) {
-                    deputy
-                        .channel
-                        .log(format!("capabilities of a new program: {errno}"));
-                }
-                self.set_title(deputy, &name, &arguments);
-            }
-            ToDeputy::Ignores { signal, ignored } => {
-                // Logging sends to the agent, which locks the dispositions too.
-                let changed = deputy
-                    .signals
-                    .dispositions()
-                    .set_ignored(signal as i32, ignored, 0);
-                if let Err(error) = changed {
-                    deputy
-                        .channel
-                        .log(format!("disposition of signal {signal}: {error}"));
-                }
-            }
+            } => self.exec(deputy, &name, &arguments, capabilities),
+            ToDeputy::Ignores { signal, ignored } => deputy.set_ignored(signal, ignored),
             ToDeputy::Set(setting) => {
                 deputy.apply(setting);
                 deputy.channel.send_message(id, &FromDeputy::Applied);
@@ -258,13 +238,7 @@ impl MainLoop {
                     deputy.channel.log(format!("parent-death signal: {error}"));
                 }
             }
-            ToDeputy::Exit { status } => {
-                deputy.user.await_notices();
-                let status = relayed_keys::release(&deputy.channel).unwrap_or(status);
-                caller_group::end();
-                deputy.user.fail_if_diverged(status);
-                deputy.die(status)
-            }
+            ToDeputy::Exit { status } => deputy.exit(status),
             ToDeputy::Stop {
                 signal,
                 is_relayed,
@@ -283,38 +257,7 @@ impl MainLoop {
                 flags,
                 offset,
                 is_open,
-            } => {
-                // Only a file with a lock arrives open.
-                if is_open {
-                    self.offer_lock_keeper(deputy);
-                }
-
-                let file = self.incoming.try_take_descriptor()?;
-                let file = match file {
-                    Some(file) if is_open => restore::restore_flags(file.as_fd(), Some(flags))
-                        .map(|()| file)
-                        .map_err(Errno::from),
-                    Some(file) if !deputy.channel.is_out_of_descriptors() => Ok(file),
-                    _ => Err(Errno::EMFILE),
-                };
-                match file {
-                    Ok(file) => open::open(
-                        &deputy.channel,
-                        &deputy.open_files,
-                        &deputy.signals,
-                        &deputy.workers,
-                        &deputy.locks,
-                        open::OpenRequest {
-                            id,
-                            handle,
-                            file,
-                            flags: (!is_open).then_some(flags),
-                            offset,
-                        },
-                    ),
-                    Err(errno) => deputy.channel.answer_operation(id, Err(errno), &[]),
-                }
-            }
+            } => self.open(deputy, id, handle, flags, offset, is_open)?,
             ToDeputy::Confine(view) => {
                 confinement::confine(&deputy.channel, &deputy.open_files, &deputy.dump_directory, *view)
             }
@@ -330,111 +273,25 @@ impl MainLoop {
                     deputy.channel.log(format!("working directory: {errno}"));
                 }
             }
-            ToDeputy::Lock(request) => {
-                let file = match request.descriptor {
-                    true => self.incoming.try_take_descriptor()?,
-                    false => None,
-                };
-                effects::irreversible("it has used record locks");
-                self.offer_lock_keeper(deputy);
-                deputy.locks.apply(
-                    &deputy.channel,
-                    &deputy.open_files,
-                    &deputy.workers,
-                    id,
-                    request,
-                    file,
-                );
-            }
-            ToDeputy::Share { handle } => {
-                let file = deputy.open_files.get(handle).map(|handle| handle.file);
-                let answer = FromDeputy::Shared(file.as_ref().map(|_| ()).ok_or(Errno::EBADF));
-                deputy.channel.send_message_with_fd(id, &answer, file.as_deref());
-            }
-            ToDeputy::ReadAhead { handle } => {
-                let object = deputy.open_files.get(handle);
-                // The agent reports events after this sample, and `build_and_send` flushes the pending ones. In
-                // the opposite order an edge could be lost between the two.
-                let course = object.as_ref().map(|object| snapshot_of(object.file.as_fd()));
-                let answer = || match &object {
-                    // For writable non-sockets, the deputy remains the only source of readiness events.
-                    Some(object) if object.is_writable_non_socket() => {
-                        FromDeputy::ReadAhead(ConnectionSnapshot::default())
-                    }
-                    Some(object) => {
-                        deputy.open_files.readiness.delegate(handle, object.file.as_fd());
-                        FromDeputy::ReadAhead(course.unwrap_or_default())
-                    }
-                    None => FromDeputy::Shared(Err(Errno::EBADF)),
-                };
-                deputy
-                    .channel
-                    .build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
-            }
-            ToDeputy::WriteBehind(handle) => {
-                let output = crate::job_terminals::output(&deputy.open_files, handle);
-                let answer = match output {
-                    Some(_) => FromDeputy::ReadAhead(ConnectionSnapshot::default()),
-                    None => FromDeputy::Shared(Err(Errno::EBADF)),
-                };
-                deputy
-                    .channel
-                    .send_message_with_fd(id, &answer, output.as_deref());
-            }
-            ToDeputy::CancelReadAhead { handle } => {
-                let object = deputy.open_files.get(handle);
-                if let Some(object) = object.filter(|object| !object.is_writable_non_socket()) {
-                    deputy.open_files.readiness.take_back(handle, object.file.as_fd());
-                }
-            }
-            ToDeputy::Take { handle } => {
-                let file = self.incoming.take_descriptor()?;
-                if afield_abi::semaphore::is_handle(handle) {
-                    semaphores::map_semaphore(&deputy.channel, handle, file.as_fd());
-                }
-
-                let mut handles = deputy.open_files.lock();
-                // The deputy may already have the handle, either by inheritance or because it was the sender.
-                if handles.get(handle).is_none() {
-                    handles.insert(handle, file);
-                } else {
-                    handles.pin(file.into());
-                }
-            }
+            ToDeputy::Lock(request) => self.lock(deputy, id, request)?,
+            ToDeputy::Share { handle } => deputy.share(id, handle),
+            ToDeputy::ReadAhead { handle } => deputy.begin_read_ahead(id, handle),
+            ToDeputy::WriteBehind(handle) => deputy.begin_write_behind(id, handle),
+            ToDeputy::CancelReadAhead { handle } => deputy.cancel_read_ahead(handle),
+            ToDeputy::Take { handle } => deputy.take(handle, self.incoming.take_descriptor()?),
             ToDeputy::Unlock { node } => {
                 deputy.locks.remove(node);
                 deputy.channel.send_message(id, &FromDeputy::Unlocked);
             }
-            ToDeputy::LocksMoved(nodes) => {
-                let unknown = deputy.locks.renumber(&nodes);
-                for file in unknown {
-                    deputy.open_files.lock().pin(file);
-                }
-            }
+            ToDeputy::LocksMoved(nodes) => deputy.renumber_locks(&nodes),
             ToDeputy::Barrier => deputy.channel.send_message(id, &FromDeputy::Done),
             ToDeputy::Descriptors(changes) => self.mirror.change(deputy, &changes),
             ToDeputy::PathFd(found) => {
-                let way = match found {
-                    true => self.incoming.try_take_descriptor()?,
-                    false => None,
-                };
-                self.mirror.handle_path_reply(deputy, way);
+                let file = self.descriptor_if(found)?;
+                self.mirror.handle_path_reply(deputy, file);
             }
             ToDeputy::RestoreFile => self.restore.files.push(self.incoming.take_descriptor()?),
-            ToDeputy::PrepareRestore(_) if rerun::is_replaying() => {
-                let why = "it is repeating the input or output of a lost run".to_owned();
-                deputy.channel.send_message(0, &FromDeputy::Prepared(Err(why)));
-            }
-            ToDeputy::PrepareRestore(restore_spec) => {
-                deputy.retained.release();
-                let (answer, channel) = match self.restore.prepare(deputy, *restore_spec) {
-                    Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
-                    Err(why) => (Err(why), None),
-                };
-                deputy
-                    .channel
-                    .send_message_with_fd(0, &FromDeputy::Prepared(answer), channel.as_ref());
-            }
+            ToDeputy::PrepareRestore(spec) => self.prepare_restore(deputy, *spec),
             ToDeputy::AbortRestore => std::mem::take(&mut self.restore).end_trial(),
             ToDeputy::CommitRestore => {
                 deputy.user.await_notices();
@@ -469,6 +326,103 @@ impl MainLoop {
             }
         }
         Ok(Next::Same)
+    }
+
+    /// Follows the guest's `execve`.
+    fn exec(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8], capabilities: Option<[u64; 3]>) {
+        deputy.signals.dispositions().reset();
+        semaphores::close_semaphores(&deputy.open_files);
+        if let Some(Err(errno)) = capabilities.map(rights::set_capabilities) {
+            deputy
+                .channel
+                .log(format!("capabilities of a new program: {errno}"));
+        }
+        self.set_title(deputy, name, arguments);
+    }
+
+    /// Opens the descriptor that has come with the message, or adopts it if `is_open`.
+    fn open(
+        &mut self,
+        deputy: &Deputy,
+        id: u64,
+        handle: u64,
+        flags: u32,
+        offset: i64,
+        is_open: bool,
+    ) -> Result<(), ChannelError> {
+        // Only a file with a lock arrives open.
+        if is_open {
+            self.offer_lock_keeper(deputy);
+        }
+
+        let file = self.incoming.try_take_descriptor()?;
+        let file = match file {
+            Some(file) if is_open => restore::restore_flags(file.as_fd(), Some(flags))
+                .map(|()| file)
+                .map_err(Errno::from),
+            Some(file) if !deputy.channel.is_out_of_descriptors() => Ok(file),
+            _ => Err(Errno::EMFILE),
+        };
+
+        match file {
+            Ok(file) => open::open(
+                &deputy.channel,
+                &deputy.open_files,
+                &deputy.signals,
+                &deputy.workers,
+                &deputy.locks,
+                open::OpenRequest {
+                    id,
+                    handle,
+                    file,
+                    flags: (!is_open).then_some(flags),
+                    offset,
+                },
+            ),
+            Err(errno) => deputy.channel.answer_operation(id, Err(errno), &[]),
+        }
+        Ok(())
+    }
+
+    fn lock(&mut self, deputy: &Deputy, id: u64, request: LockRequest) -> Result<(), ChannelError> {
+        let file = self.descriptor_if(request.descriptor)?;
+        effects::irreversible("it has used record locks");
+        self.offer_lock_keeper(deputy);
+        deputy.locks.apply(
+            &deputy.channel,
+            &deputy.open_files,
+            &deputy.workers,
+            id,
+            request,
+            file,
+        );
+        Ok(())
+    }
+
+    /// Takes the descriptor that has come with the message, if the agent has sent one.
+    fn descriptor_if(&mut self, is_sent: bool) -> Result<Option<OwnedFd>, ChannelError> {
+        match is_sent {
+            true => self.incoming.try_take_descriptor(),
+            false => Ok(None),
+        }
+    }
+
+    /// Tells the agent whether this process can turn into the program.
+    fn prepare_restore(&mut self, deputy: &Deputy, spec: RestoreSpec) {
+        if rerun::is_replaying() {
+            let why = "it is repeating the input or output of a lost run".to_owned();
+            deputy.channel.send_message(0, &FromDeputy::Prepared(Err(why)));
+            return;
+        }
+
+        deputy.retained.release();
+        let (answer, channel) = match self.restore.prepare(deputy, spec) {
+            Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
+            Err(why) => (Err(why), None),
+        };
+        deputy
+            .channel
+            .send_message_with_fd(0, &FromDeputy::Prepared(answer), channel.as_ref());
     }
 
     /// Sets the deputy's command name and command line to the guest's.
@@ -520,6 +474,91 @@ impl Deputy {
                 }
             }
         }
+    }
+
+    fn set_ignored(&self, signal: u32, ignored: bool) {
+        // Logging sends to the agent, which locks the dispositions too.
+        let changed = self.signals.dispositions().set_ignored(signal as i32, ignored, 0);
+        if let Err(error) = changed {
+            self.channel
+                .log(format!("disposition of signal {signal}: {error}"));
+        }
+    }
+
+    /// Sends the agent a duplicate of a descriptor.
+    fn share(&self, id: u64, handle: u64) {
+        let file = self.open_files.get(handle).map(|handle| handle.file);
+        let answer = FromDeputy::Shared(file.as_ref().map(|_| ()).ok_or(Errno::EBADF));
+        self.channel.send_message_with_fd(id, &answer, file.as_deref());
+    }
+
+    /// Lets the agent read from a descriptor by itself.
+    fn begin_read_ahead(&self, id: u64, handle: u64) {
+        let object = self.open_files.get(handle);
+        // The agent reports events after this sample, and `build_and_send` flushes the pending ones. In
+        // the opposite order an edge could be lost between the two.
+        let course = object.as_ref().map(|object| snapshot_of(object.file.as_fd()));
+        let answer = || match &object {
+            // For writable non-sockets, the deputy remains the only source of readiness events.
+            Some(object) if object.is_writable_non_socket() => {
+                FromDeputy::ReadAhead(ConnectionSnapshot::default())
+            }
+            Some(object) => {
+                self.open_files.readiness.delegate(handle, object.file.as_fd());
+                FromDeputy::ReadAhead(course.unwrap_or_default())
+            }
+            None => FromDeputy::Shared(Err(Errno::EBADF)),
+        };
+        self.channel
+            .build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
+    }
+
+    /// Lets the agent write to a descriptor by itself.
+    fn begin_write_behind(&self, id: u64, handle: u64) {
+        let output = crate::job_terminals::output(&self.open_files, handle);
+        let answer = match output {
+            Some(_) => FromDeputy::ReadAhead(ConnectionSnapshot::default()),
+            None => FromDeputy::Shared(Err(Errno::EBADF)),
+        };
+        self.channel.send_message_with_fd(id, &answer, output.as_deref());
+    }
+
+    fn cancel_read_ahead(&self, handle: u64) {
+        let object = self.open_files.get(handle);
+        if let Some(object) = object.filter(|object| !object.is_writable_non_socket()) {
+            self.open_files.readiness.take_back(handle, object.file.as_fd());
+        }
+    }
+
+    /// Stores a descriptor from the agent under `handle`.
+    fn take(&self, handle: u64, file: OwnedFd) {
+        if afield_abi::semaphore::is_handle(handle) {
+            semaphores::map_semaphore(&self.channel, handle, file.as_fd());
+        }
+
+        let mut handles = self.open_files.lock();
+        // The deputy may already have the handle, either by inheritance or because it was the sender.
+        if handles.get(handle).is_none() {
+            handles.insert(handle, file);
+        } else {
+            handles.pin(file.into());
+        }
+    }
+
+    fn renumber_locks(&self, nodes: &[(u64, u64)]) {
+        let unknown = self.locks.renumber(nodes);
+        for file in unknown {
+            self.open_files.lock().pin(file);
+        }
+    }
+
+    /// Prints the pending notices, and terminates like the guest.
+    fn exit(&self, status: i32) -> ! {
+        self.user.await_notices();
+        let status = relayed_keys::release(&self.channel).unwrap_or(status);
+        caller_group::end();
+        self.user.fail_if_diverged(status);
+        self.die(status)
     }
 
     /// Terminates the deputy with the guest's wait status.
