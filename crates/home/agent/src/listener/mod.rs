@@ -2,6 +2,7 @@
 //! handed off.
 
 mod projects;
+mod queries;
 mod spread;
 
 use std::io;
@@ -22,7 +23,9 @@ use afield_linux::Pid;
 use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
 use afield_proto::place::Place;
-use afield_proto::reports::{NodeStatus, Status};
+use afield_proto::reports::Moved;
+use afield_rerun::EffectJournal;
+use afield_sched::Loss;
 use afield_sync::Mutex;
 use afield_view::View;
 
@@ -34,7 +37,7 @@ use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::{Supervisor, SupervisorOptions};
 use crate::session::{Session, start};
-use crate::stats::{measure, now_ms};
+use crate::stats::now_ms;
 use crate::threads::small_thread;
 
 /// Maximum time that the agent waits for the next message from a local client.
@@ -49,9 +52,6 @@ const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum time that `afield agent stop` waits for the agent's clients to release their resources. A
 /// program's locks, service registrations and queued messages are released shortly after it exits.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
-
-/// Maximum number of null RPCs in one latency measurement, so that the results fit in one frame.
-const MEASURED_MAX: u32 = 30_000;
 
 /// Maximum time to wait for nodes to answer a status query.
 const NODES_TIME_MAX: Duration = Duration::from_secs(3600);
@@ -137,9 +137,7 @@ impl Listener {
 
         socket.set_read_timeout(Some(CLIENT_TIME_MAX))?;
         let mut incoming = Incoming::default();
-        let greeting: Greeting = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
-        channel::send_control(socket.as_fd(), 0, &Greeting::ours(), None)?;
-        if !greeting.is_compatible() {
+        if !greet(&socket, &mut incoming)? {
             // `Stop` must work across versions.
             let frame = incoming.wait_frame(socket.as_fd())?;
             if jailer.is_none()
@@ -150,13 +148,7 @@ impl Listener {
             return Ok(());
         }
 
-        let mut request: Request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
-        let mut journal = None;
-        if let Request::Journal = request {
-            journal = Some(afield_rerun::EffectJournal::open(incoming.take_descriptor()?)?);
-            request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
-        }
-
+        let (mut request, journal) = read_request(&socket, &mut incoming)?;
         if let Some(job) = jailer.as_ref().and_then(|jailer| jailer.jailed.as_ref())
             && !job.admit(pid, &mut request)
         {
@@ -164,6 +156,19 @@ impl Listener {
             return channel::send_control(socket.as_fd(), 0, &ToDeputy::Refused(why), None);
         }
 
+        self.serve_request(pid, request, journal, socket, incoming, jailer)
+    }
+
+    /// Answers the request of process `pid`, or hands its connection to whatever serves it from now on.
+    fn serve_request(
+        self: &Arc<Self>,
+        pid: Pid,
+        request: Request,
+        journal: Option<EffectJournal>,
+        socket: UnixStream,
+        mut incoming: Incoming,
+        jailer: Option<Arc<Supervisor>>,
+    ) -> Result<(), ChannelError> {
         match request {
             // A job has only one.
             Request::Journal => Ok(()),
@@ -188,72 +193,24 @@ impl Listener {
                 child,
                 socket.into(),
             )?),
-            request @ (Request::Ps | Request::PsWithMembers) => {
-                let mut processes: Vec<_> = self
-                    .sessions()
-                    .iter()
-                    .flat_map(|session| match request {
-                        Request::Ps => session.processes(),
-                        _ => session.processes_with_members(),
-                    })
-                    .collect();
-                freezing::mark_frozen(&self.migrator.frozen, &mut processes);
-                processes.sort_unstable_by_key(|process| process.pid);
-                reply(&socket, Answer::Processes(processes))
-            }
-            Request::Explain { pid } => {
-                let pid = self.migrator.resolve_pid(pid);
-                // A process may have run on several nodes. Use its current or most recent one.
-                let of_session = || {
-                    let sessions = self.sessions();
-                    let known = sessions.iter().filter_map(|session| session.reports.explain(pid));
-                    known.max_by_key(|explained| (!explained.ended, explained.moves.0))
-                };
-                let explained = self.migrator.returned.explain(pid).or_else(of_session);
-                reply(&socket, Answer::Explained(explained.map(Box::new)))
-            }
-            Request::ShortcutHits => {
-                let sessions = self.sessions();
-                let hits = sessions.iter().filter_map(|session| {
-                    let hits = session.link.node().shortcut_hits();
-                    let hits = hits.inspect_err(|error| {
-                        tracing::warn!("{}: counting shortcuts: {error}", session.link.name())
-                    });
-                    Some((session.link.name().to_owned(), hits.ok()?))
-                });
-                reply(&socket, Answer::ShortcutHits(hits.collect()))
-            }
+            Request::Ps => reply(&socket, self.processes(Session::processes)),
+            Request::PsWithMembers => reply(&socket, self.processes(Session::processes_with_members)),
+            Request::Explain { pid } => reply(&socket, self.explain(pid)),
+            Request::ShortcutHits => reply(&socket, self.shortcut_hits()),
             Request::Manage(request) => {
                 reply(&socket, Answer::InUse(as_text(self.connections.manage(request))))
             }
             Request::Checkpoint(request) => {
                 crate::migration::checkpoint::serve(&self.migrator, pid, *request, &socket, incoming)
             }
-            Request::HomeJobs => {
-                let mut pids = self.migrator.returned.pids();
-                pids.extend(self.migrator.supervisors.all().keys());
-                reply(&socket, Answer::HomeJobs(pids))
-            }
-            Request::Links => {
-                let links = self
-                    .sessions()
-                    .iter()
-                    .map(|session| session.link_report())
-                    .collect();
-                reply(&socket, Answer::Links(links))
-            }
-            Request::Status => reply(&socket, Answer::Status(self.status())),
+            Request::HomeJobs => reply(&socket, self.home_jobs()),
+            Request::Links => reply(&socket, self.links()),
+            Request::Status => reply(&socket, self.status()),
             Request::Measure {
                 place,
                 place_name,
                 calls,
-            } => {
-                let measured =
-                    as_text(self.connections.session(&place, &place_name, &[], None)).and_then(|session| {
-                        as_text(measure::null_calls(session.link.node(), calls.min(MEASURED_MAX)))
-                    });
-                reply(&socket, Answer::Measured(measured))
-            }
+            } => reply(&socket, self.measure(&place, &place_name, calls)),
             Request::Spread {
                 nodes,
                 environment,
@@ -334,40 +291,55 @@ impl Listener {
                 place_name,
                 environment,
             } => {
-                let mut watcher = |progress| {
-                    if has_gone(&socket) {
-                        return Err(MoveError::Cancelled);
-                    }
-                    Ok(reply(&socket, Answer::Moving(progress))?)
-                };
-                let (purpose, retries) = match self.migrator.supervisors.get(pid) {
-                    Some(_) => (Purpose::Balancing, RetryPolicy::for_balancing()),
-                    None => (Purpose::Required, RetryPolicy::for_one()),
-                };
-                self.migrator.supervisors.adopt_orphan(named, pid);
-
-                let pid = self.migrator.resolve_pid(named);
-                let moved = match &place {
-                    Some(place) => self
-                        .await_allocation(pid, place, &place_name, &environment, &socket)
-                        .and_then(|()| {
-                            self.migrator.migrate(
-                                pid,
-                                Destination::Node(place, &place_name, &environment, purpose),
-                                force,
-                                retries,
-                                &mut watcher,
-                            )
-                        }),
-                    None => {
-                        let why = loss.map_or(ReturnReason::Asked, ReturnReason::Waits);
-                        self.migrator
-                            .migrate(pid, Destination::Home(why, None), force, retries, &mut watcher)
-                    }
-                };
+                let target = place.as_ref().map(|place| (place, &*place_name, &*environment));
+                let moved = self.move_process(pid, &socket, named, target, loss, force);
                 reply(&socket, Answer::Moved(as_text(moved)))
             }
             Request::Stop { force } => self.answer_stop(socket, force),
+        }
+    }
+
+    /// Moves process `named` for `client`, which sees the progress on `socket`. `target` is a node's place and name, and the
+    /// environment for reaching it, or `None` for home.
+    fn move_process(
+        self: &Arc<Self>,
+        client: Pid,
+        socket: &UnixStream,
+        named: Pid,
+        target: Option<(&Place, &str, &[Vec<u8>])>,
+        loss: Option<Loss>,
+        force: bool,
+    ) -> Result<Moved, MoveError> {
+        let mut watcher = |progress| {
+            if has_gone(socket) {
+                return Err(MoveError::Cancelled);
+            }
+            Ok(reply(socket, Answer::Moving(progress))?)
+        };
+        let (purpose, retries) = match self.migrator.supervisors.get(client) {
+            Some(_) => (Purpose::Balancing, RetryPolicy::for_balancing()),
+            None => (Purpose::Required, RetryPolicy::for_one()),
+        };
+        self.migrator.supervisors.adopt_orphan(named, client);
+
+        let pid = self.migrator.resolve_pid(named);
+        match target {
+            Some((place, name, environment)) => self
+                .await_allocation(pid, place, name, environment, socket)
+                .and_then(|()| {
+                    self.migrator.migrate(
+                        pid,
+                        Destination::Node(place, name, environment, purpose),
+                        force,
+                        retries,
+                        &mut watcher,
+                    )
+                }),
+            None => {
+                let why = loss.map_or(ReturnReason::Asked, ReturnReason::Waits);
+                self.migrator
+                    .migrate(pid, Destination::Home(why, None), force, retries, &mut watcher)
+            }
         }
     }
 
@@ -446,30 +418,11 @@ impl Listener {
         }
     }
 
-    fn status(&self) -> Status {
-        Status {
-            pid: Pid::current(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            started_ms: self.started_ms,
-            processes: self.connections.sessions.deputies().len() as u32,
-            nodes: self
-                .sessions()
-                .iter()
-                .map(|session| NodeStatus {
-                    name: session.link.name().to_owned(),
-                    own_name: session.link.welcome().name.clone(),
-                    cpus: session.link.welcome().cpus,
-                    without_contact: session.outages.contact().silence(),
-                })
-                .collect(),
-        }
-    }
-
     fn start_job(
         self: &Arc<Self>,
         pid: Pid,
         (mut request, directory): (RunRequest, Option<OwnedFd>),
-        journal: Option<afield_rerun::EffectJournal>,
+        journal: Option<EffectJournal>,
         channel: OwnedFd,
         incoming: Incoming,
         jailer: Option<Arc<Supervisor>>,
@@ -640,6 +593,27 @@ impl Listener {
             }
         }
     }
+}
+
+/// Exchanges greetings with a client, and returns whether its version is compatible.
+fn greet(socket: &UnixStream, incoming: &mut Incoming) -> Result<bool, ChannelError> {
+    let greeting: Greeting = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+    channel::send_control(socket.as_fd(), 0, &Greeting::ours(), None)?;
+    Ok(greeting.is_compatible())
+}
+
+/// Reads a client's request, and the job's journal if that precedes it.
+fn read_request(
+    socket: &UnixStream,
+    incoming: &mut Incoming,
+) -> Result<(Request, Option<EffectJournal>), ChannelError> {
+    let mut request: Request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+    let mut journal = None;
+    if let Request::Journal = request {
+        journal = Some(EffectJournal::open(incoming.take_descriptor()?)?);
+        request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+    }
+    Ok((request, journal))
 }
 
 fn reply(client: &UnixStream, answer: Answer) -> Result<(), ChannelError> {
