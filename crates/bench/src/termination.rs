@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use afield_linux::Pid;
 use afield_linux::proc::{self, ProcessTree};
+use afield_proto::print_notice;
 use afield_sync::Mutex;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -40,7 +41,7 @@ impl Guard {
                 kill_recorded();
             }
 
-            eprintln!("afield: the benchmark does not stop; its temporary files may remain");
+            print_notice("the benchmark does not stop; its temporary files may remain");
             std::process::exit(125);
         })?;
         sys::catch_termination_signals();
@@ -85,7 +86,7 @@ fn kill_recorded() {
     for process in RECORDED.lock().drain(..) {
         match pidfd_send_signal(process, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => {}
-            Err(errno) => eprintln!("afield: cannot end a process of the benchmark: {errno}"),
+            Err(errno) => print_notice(format!("cannot end a process of the benchmark: {errno}")),
         }
     }
 }

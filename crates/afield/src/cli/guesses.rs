@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use afield_text::{printable, shell_word};
+use afield_text::shell_word;
 use clap::error::ErrorKind;
 
 use super::{Command, slips};
@@ -65,8 +65,7 @@ pub fn correction(error: &clap::Error, arguments: &[OsString]) -> Option<String>
         let meant =
             command_line(std::iter::once(OsStr::new("run")).chain(arguments.iter().map(AsRef::as_ref)));
         return Some(format!(
-            "no command `{}`; to run that program, use `{meant}`",
-            printable(first)
+            "no command `{first}`; to run that program, use `{meant}`"
         ));
     }
 
@@ -86,7 +85,7 @@ pub fn correction(error: &clap::Error, arguments: &[OsString]) -> Option<String>
         _ => error.render().to_string(),
     };
 
-    let problem = printable(problem.lines().next()?.trim_start_matches("error: "));
+    let problem = problem.lines().next()?.trim_start_matches("error: ");
     Some(format!(
         "{problem}; did you mean `{}`?",
         command_line(meant.iter().map(OsStr::new))
@@ -96,7 +95,7 @@ pub fn correction(error: &clap::Error, arguments: &[OsString]) -> Option<String>
 /// Returns `afield` with `words`, as it would be typed.
 fn command_line<'a>(words: impl Iterator<Item = &'a OsStr>) -> String {
     let words: Vec<_> = words.map(|word| shell_word(word.as_ref())).collect();
-    printable(&format!("afield {}", words.join(" ")))
+    format!("afield {}", words.join(" "))
 }
 
 /// Returns a note if the `command` of `afield run` begins with a node instead of a program.
@@ -106,10 +105,7 @@ pub fn node_as_program(command: &[OsString], is_node: impl FnOnce(&str) -> bool)
 
     let words = ["run", "--on", node].map(OsStr::new);
     let meant = command_line(words.into_iter().chain(rest.iter().map(AsRef::as_ref)));
-    Some(format!(
-        "`{}` is taken as a program; did you mean `{meant}`?",
-        printable(node)
-    ))
+    Some(format!("`{node}` is taken as a program; did you mean `{meant}`?"))
 }
 
 /// Returns a note if `command` has an operand that was probably meant as a subcommand. The command still
@@ -165,8 +161,7 @@ fn shell_syntax(command: &[OsString], arguments: &[OsString]) -> Option<String> 
     };
     let options = &arguments[..arguments.len().checked_sub(command.len())?];
     Some(format!(
-        "`{}` is taken as a program, since afield starts no shell; did you mean `{}`?",
-        printable(first),
+        "`{first}` is taken as a program, since afield starts no shell; did you mean `{}`?",
         command_line(options.iter().chain(&meant).map(AsRef::as_ref))
     ))
 }

@@ -5,6 +5,8 @@ use std::path::{Component, Path, PathBuf};
 
 use afield_confine::paths::resolve;
 use afield_gocryptfs::CONFIG_FILE;
+use afield_proto::notice::LINE_BREAK;
+use afield_proto::text::json_document;
 use afield_scratch::{
     Change, Conflict, Error, FormerVersion, KeepOptions, Recovery, ScratchStore, printable,
 };
@@ -148,9 +150,8 @@ fn list(store: &ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<u8,
     let mut changes = store.changes().map_err(Failure::internal)?;
     changes.retain(|change| change.is_within(paths));
     if choice.json {
-        output(&format!(
-            "{:#}\n",
-            changes.iter().map(object).collect::<serde_json::Value>()
+        output(&json_document(
+            changes.iter().map(object).collect::<serde_json::Value>(),
         ))?;
         return Ok(0);
     }
@@ -202,7 +203,11 @@ fn explain(error: Error, directory: &Path, choice: &Changes) -> Failure {
             let lines = conflicts
                 .iter()
                 .map(|(path, why)| format!("{}: {why}", printable(path)));
-            format!(":{}\n{}", indented(lines), remedy(conflicts))
+            format!(
+                ":{}{LINE_BREAK}{}",
+                indented(lines),
+                remedy(conflicts).replace('\n', LINE_BREAK)
+            )
         }
         Error::Occupied(_) => "; rename it at home, then repeat the command".to_owned(),
         Error::Unwritable(paths) => {
@@ -210,14 +215,14 @@ fn explain(error: Error, directory: &Path, choice: &Changes) -> Failure {
                 .into_iter()
                 .chain(choice.paths.iter().cloned().map(absolute));
             format!(
-                ":{}\nName only the other paths, or run `sudo afield changes --keep --scratch-dir {}`.",
+                ":{}{LINE_BREAK}Name only the other paths, or run `sudo afield changes --keep --scratch-dir {}`.",
                 path_list(paths),
                 words.map(|path| shell_word(&path)).collect::<Vec<_>>().join(" ")
             )
         }
         Error::Inseparable(paths) => {
             return Failure::internal(format!(
-                "nothing was discarded, because {error}:{}\nCopy what you need from them with `afield run \
+                "nothing was discarded, because {error}:{}{LINE_BREAK}Copy what you need from them with `afield run \
                  --scratch cat PATH > COPY`, then name them too.",
                 path_list(paths)
             ));
@@ -258,7 +263,7 @@ fn remedy(conflicts: &[(PathBuf, Conflict)]) -> &'static str {
 fn describe_saved(saved: &[FormerVersion]) -> String {
     let lines = saved.iter().map(|FormerVersion { path, saved_as }| {
         format!(
-            "\n  {} has changed since; its former version is {}",
+            "{LINE_BREAK}  {} has changed since; its former version is {}",
             printable(path),
             printable(saved_as)
         )
@@ -271,11 +276,11 @@ fn indented(mut items: impl Iterator<Item = String>) -> String {
     let text: String = items
         .by_ref()
         .take(PATHS_MAX)
-        .flat_map(|item| ["\n  ".to_owned(), item])
+        .map(|item| format!("{LINE_BREAK}  {item}"))
         .collect();
     match items.count() {
         0 => text,
-        omitted => format!("{text}\n  and {omitted} more"),
+        omitted => format!("{text}{LINE_BREAK}  and {omitted} more"),
     }
 }
 

@@ -94,7 +94,9 @@ pub fn checkpoint(choice: &cli::Checkpoint, options: &Options) -> Result<u8, Fai
     };
     let is_terminal = io::stderr().is_terminal();
     // Progress and warnings are best-effort.
-    let show = |text: &str| _ = is_terminal.then(|| write!(io::stderr(), "\r\x1b[K{text}"));
+    let show = |text: &str| {
+        _ = is_terminal.then(|| write!(io::stderr(), "\r\x1b[K{}", afield_text::printable(text)))
+    };
     let saved = requests::save(
         &start_agent(&runtime, options)?,
         request,

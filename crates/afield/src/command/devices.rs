@@ -7,6 +7,7 @@ use afield_link::control::Availability;
 use afield_link::devices::{Device, DeviceRequest, Inventory, Occupancy, Vendor};
 use afield_linux::Timer;
 use afield_proto::client;
+use afield_proto::notice::LINE_BREAK;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
@@ -173,7 +174,7 @@ fn suitable(
 pub fn unavailable(request: &DeviceRequest, reasons: &[(String, String)]) -> Failure {
     let mut text = format!("no node can lend {request}:");
     for (node, why) in reasons {
-        text += &format!("\n  {node}: {}", printable(why));
+        text += &format!("{LINE_BREAK}  {node}: {why}");
     }
     Failure::internal(text)
 }

@@ -7,6 +7,7 @@ use afield_linux::Pid;
 use afield_proto::activity::location;
 use afield_proto::reports::Explained;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::json_document;
 use afield_proto::trips::{Cause, Count, Line, Paths};
 use afield_proto::{agents, client};
 use afield_text::{counted, printable};
@@ -61,7 +62,7 @@ pub fn report(runtime: &RuntimeDir, pid: Pid, as_json: bool) -> Result<String, F
     };
     object["events"] = history.iter().map(Event::object).collect();
     Ok(match as_json {
-        true => format!("{object:#}\n"),
+        true => json_document(object),
         false if history.is_empty() => text,
         false => format!("{text}\n{}", log::table(&history)),
     })

@@ -2,7 +2,7 @@
 
 use afield_linux::Pid;
 use afield_proto::freeze::Freeze;
-use afield_proto::{agents, client};
+use afield_proto::{agents, client, notice};
 
 use super::links::bytes;
 use super::{output, run};
@@ -35,13 +35,8 @@ pub fn freeze(pid: Pid, how: Freeze, options: &Options) -> Result<u8, Failure> {
     let line = |(pid, why): &(Pid, String)| format!("process {pid} is frozen, but keeps its memory: {why}");
     match frozen.resident.is_empty() {
         true => Ok(0),
-        false => Err(Failure::internal(
-            frozen
-                .resident
-                .iter()
-                .map(line)
-                .collect::<Vec<_>>()
-                .join("\nafield: "),
-        )),
+        false => Err(Failure::internal(notice::join(&Vec::from_iter(
+            frozen.resident.iter().map(line),
+        )))),
     }
 }

@@ -1,13 +1,14 @@
 //! The `afield lock` and `afield locks` commands.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use afield_client::{AgreedLock, Error, Line, LockOptions, TokenLock};
 use afield_linux::Pid;
+use afield_proto::text::json_document;
 use rustix::io::FdFlags;
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
@@ -116,9 +117,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     let watch = move || {
         let why = lock.wait_until_lost();
         lost.store(true, Ordering::Release);
-        // One write, so that a notice about the link cannot land inside the line.
-        let line = format!("afield: lock {name} is lost, terminating its command: {why}\n");
-        let _ = io::stderr().write_all(line.as_bytes());
+        afield_proto::print_notice(format!("lock {name} is lost, terminating its command: {why}"));
         let _ = kill_process(pid, Signal::TERM);
         std::thread::sleep(END_TIME_MAX);
         let _ = kill_process(pid, Signal::KILL);
@@ -191,7 +190,7 @@ pub fn locks(choice: &Locks, options: &Options) -> Result<u8, Failure> {
                 "seconds": line.number::<f64>("seconds").ok().flatten(),
             })
         };
-        format!("{:#}\n", lines.iter().map(object).collect::<serde_json::Value>())
+        json_document(lines.iter().map(object).collect::<serde_json::Value>())
     } else {
         let rows: Vec<_> = lines
             .iter()

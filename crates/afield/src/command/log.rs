@@ -10,6 +10,7 @@ use afield_linux::Pid;
 use afield_proto::activity::{HOME, program_name};
 use afield_proto::agents;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::json_line;
 use afield_text::printable;
 use serde_json::json;
 
@@ -213,10 +214,7 @@ pub fn log(choice: &Log, options: &Options) -> Result<u8, Failure> {
     loop {
         let events = reader.read();
         let text: String = match choice.json {
-            true => events
-                .iter()
-                .map(|event| format!("{}\n", event.object()))
-                .collect(),
+            true => events.iter().map(|event| json_line(event.object())).collect(),
             false if is_first => table(&events),
             false => events.iter().map(Event::line).collect(),
         };

@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::Stdio;
 
 use afield_client::{Delivery, Error, LineWriter, MESSAGE_BYTES_MAX, Mailbox, Message, SendOptions};
+use afield_proto::text::json_document;
 use serde_json::json;
 
 use super::coordination::{self, Authority, display_value, limit, table};
@@ -184,7 +185,7 @@ fn list(as_json: bool, authority: &Authority<'_>) -> Result<u8, Failure> {
                 "receivers": number("receivers"),
             })
         };
-        format!("{:#}\n", lines.map(object).collect::<serde_json::Value>())
+        json_document(lines.map(object).collect::<serde_json::Value>())
     } else {
         let row = |line: afield_client::Line<'_>| {
             let name = line.name().unwrap_or_default().into_owned();

@@ -76,7 +76,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
         .collect();
     match left.len() {
         0 => Ok(0),
-        _ => Err(Failure::internal(left.join("\nafield: "))),
+        _ => Err(Failure::internal(afield_proto::notice::join(&left))),
     }
 }
 
@@ -114,7 +114,7 @@ fn move_one(
     let show = |text: &str| {
         if shows {
             // Progress output is best-effort.
-            let _ = write!(io::stderr(), "\r\x1b[K{text}");
+            let _ = write!(io::stderr(), "\r\x1b[K{}", afield_text::printable(text));
         }
     };
     let is_homeward = place.is_none();

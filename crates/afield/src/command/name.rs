@@ -2,6 +2,7 @@
 
 use afield_client::{Service, Wanted};
 use afield_linux::Pid;
+use afield_proto::text::json_document;
 use afield_text::printable;
 use serde_json::json;
 
@@ -116,10 +117,7 @@ fn list(as_json: bool, authority: &Authority<'_>) -> Result<u8, Failure> {
                 "reachable": reachable,
             })
         };
-        format!(
-            "{:#}\n",
-            services.iter().map(object).collect::<serde_json::Value>()
-        )
+        json_document(services.iter().map(object).collect::<serde_json::Value>())
     } else {
         let row = |(service, reachable): &(Service, bool)| {
             let state = if *reachable { "runs" } else { "unreachable" };

@@ -8,6 +8,7 @@ use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::client;
 use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::json_document;
 use afield_text::printable;
 use afield_view::volumes::{is_abandoned, is_orphaned, project_of};
 use serde_json::json;
@@ -145,7 +146,7 @@ pub fn volumes(choice: &NodeVolumes, options: &Options) -> Result<u8, Failure> {
         })
     })?;
     if choice.json && (code == 0 || is_range) {
-        output(&format!("{:#}\n", serde_json::Value::from(objects)))?;
+        output(&json_document(serde_json::Value::from(objects)))?;
     }
     Ok(code)
 }

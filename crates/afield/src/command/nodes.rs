@@ -13,6 +13,7 @@ use afield_proto::client::{self, Purpose};
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::json_document;
 use afield_sync::mpsc;
 use afield_text::printable;
 use serde_json::json;
@@ -79,7 +80,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
             .zip(&inventories)
             .map(devices::extend_object)
             .collect();
-        format!("{objects:#}\n")
+        json_document(objects)
     } else if states.is_empty() {
         "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {

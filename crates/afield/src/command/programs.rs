@@ -1,6 +1,7 @@
 //! `afield explain` without a pid: lists the recorded resource usage of programs. `afield run --spread` uses
 //! these records to choose a machine for each program.
 
+use afield_proto::text::json_document;
 use afield_sched::{Pins, ProgramSummary};
 use afield_supervisor::program_summaries;
 use afield_text::printable;
@@ -19,7 +20,7 @@ const ROWS_MAX: usize = 40;
 pub fn programs(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let known = program_summaries(&settings.profiles());
     output(&match as_json {
-        true => format!("{:#}\n", known.iter().map(object).collect::<serde_json::Value>()),
+        true => json_document(known.iter().map(object).collect::<serde_json::Value>()),
         false => table(&known, &settings.pins()),
     })?;
     Ok(0)

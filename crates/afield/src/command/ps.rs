@@ -6,6 +6,7 @@ use std::path::Path;
 use afield_link::undelivered::{Detached, Job};
 use afield_proto::agents;
 use afield_proto::reports::{Process, State};
+use afield_proto::text::json_document;
 use afield_proto::trips::{Cause, Count};
 use afield_text::printable;
 use afield_undelivered::store::Store;
@@ -25,12 +26,11 @@ pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let sessions = Store::new(&settings.store()).orphans().unwrap_or_default();
 
     let text = if as_json {
-        format!(
-            "{:#}\n",
+        json_document(
             processes
                 .iter()
                 .map(|process| object(process, wait_of(process, &sessions)))
-                .collect::<serde_json::Value>()
+                .collect::<serde_json::Value>(),
         )
     } else {
         for process in &mut processes {

@@ -8,7 +8,8 @@ use afield_link::devices::DeviceRequest;
 use afield_linux::Pid;
 use afield_proto::place::NamedNode;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
-use afield_proto::{agents, client, progress};
+use afield_proto::text::json_document;
+use afield_proto::{agents, client, notice, progress};
 use afield_text::counted;
 use serde_json::json;
 
@@ -34,7 +35,7 @@ pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
     if choice.command.is_none() {
         let queued = queues.concat();
         output(&match choice.json {
-            true => format!("{:#}\n", queued.iter().map(object).collect::<serde_json::Value>()),
+            true => json_document(queued.iter().map(object).collect::<serde_json::Value>()),
             false => table(&queued),
         })?;
     }
@@ -219,17 +220,19 @@ impl StatusLine {
             false => Style::Lines,
         };
 
-        // Status output is best-effort. A single write keeps the lines of jobs that share a log file apart.
-        let _ = stderr.write_all(self.update(position, style).as_bytes());
+        match self.update(position, style) {
+            Some(text) if style == Style::InPlace => {
+                // Status output is best-effort.
+                let _ = stderr.write_all(format!("\r{}\x1b[K", notice::in_place(text)).as_bytes());
+            }
+            Some(text) => notice::print_notice(text),
+            None => {}
+        }
     }
 
-    /// Returns what to print for a new position, which may be nothing.
-    fn update(&mut self, position: &Position, style: Style) -> String {
-        let mut text = format!(
-            "afield: queued (position {} of {})",
-            position.before + 1,
-            position.length
-        );
+    /// Returns what to print for a new position, if anything.
+    fn update(&mut self, position: &Position, style: Style) -> Option<String> {
+        let mut text = format!("queued (position {} of {})", position.before + 1, position.length);
         let mut is_news = !self.shown && style != Style::Quiet;
         if let Some(trouble) = &position.trouble {
             text += &format!(": {trouble}");
@@ -238,11 +241,7 @@ impl StatusLine {
         }
 
         (self.shown, self.is_unfinished) = (true, style == Style::InPlace);
-        match style {
-            Style::InPlace => format!("\r{text}\x1b[K"),
-            _ if is_news => format!("{text}\n"),
-            _ => String::new(),
-        }
+        (is_news || style == Style::InPlace).then_some(text)
     }
 
     fn end(&mut self) {
@@ -274,20 +273,17 @@ mod tests {
                     length: 3,
                     trouble: trouble.map(str::to_owned),
                 };
-                line.update(&position, style)
+                line.update(&position, style).unwrap_or_default()
             })
         };
 
-        let reason = "afield: queued (position 2 of 3): big is down\n";
+        let reason = "queued (position 2 of 3): big is down";
         assert_eq!(printed(Style::Quiet), ["", "", reason, ""]);
         assert_eq!(
             printed(Style::Lines),
-            ["afield: queued (position 3 of 3)\n", "", reason, ""]
+            ["queued (position 3 of 3)", "", reason, ""]
         );
-        assert_eq!(
-            printed(Style::InPlace)[1],
-            "\rafield: queued (position 2 of 3)\x1b[K"
-        );
+        assert_eq!(printed(Style::InPlace)[1], "queued (position 2 of 3)");
     }
 
     #[test]

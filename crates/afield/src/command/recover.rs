@@ -15,6 +15,7 @@ use afield_proto::messages::Recovery;
 use afield_proto::place::NamedNode;
 use afield_proto::reports::{Process, State};
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::json_document;
 use afield_proto::{client, print_notice};
 use afield_text::printable;
 use afield_undelivered::format::{Outcome, Progress};
@@ -30,13 +31,7 @@ use crate::config::{Options, Settings};
 use crate::failure::{EXIT_INTERNAL, Failure, error_text};
 
 fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
-    move |error| {
-        Failure::internal(format!(
-            "{}: {}",
-            printable(&path.to_string_lossy()),
-            error_text(&error)
-        ))
-    }
+    move |error| Failure::internal(format!("{}: {}", path.display(), error_text(&error)))
 }
 
 pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
@@ -68,12 +63,11 @@ pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
                 "no writes of job {job} are saved: see `afield recover`"
             )));
         }
-        _ if choice.json => output(&format!(
-            "{:#}\n",
+        _ if choice.json => output(&json_document(
             chosen
                 .iter()
                 .map(|saved| report.object(saved))
-                .collect::<serde_json::Value>()
+                .collect::<serde_json::Value>(),
         ))?,
         _ if choice.discard => discard(&contents.files, &chosen, &others)?,
         _ if chosen.is_empty() && choice.on.is_some() => output("no undelivered writes are saved\n")?,
@@ -121,9 +115,7 @@ fn contact(choice: &Recover, settings: &mut Settings, options: &Options) -> Resu
             for job in &session.jobs {
                 print_notice(format!(
                     "job {} ({}) still runs on node {} without its home",
-                    job.pid,
-                    printable(&job.command),
-                    node.name
+                    job.pid, job.command, node.name
                 ));
             }
         }

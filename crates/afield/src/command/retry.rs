@@ -1,7 +1,6 @@
 //! Chooses where `afield run --retry` restarts a job. A restart is needed when the job's node or the agent
 //! fails.
 
-use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use afield_deputy::rerun;
@@ -163,8 +162,7 @@ fn announce(job: &Job, why: &str) {
         Place::Embedded => "at home".to_owned(),
         _ => format!("on {}", job.place_name),
     };
-    let line = format!("afield: {why}; running {} again {place}\n", name_of(job));
-    let _ = io::stderr().write_all(line.as_bytes());
+    afield_proto::print_notice(format!("{why}; running {} again {place}", name_of(job)));
 }
 
 /// Returns the nodes on which `job` can be restarted, most free CPUs first. The node that failed is included

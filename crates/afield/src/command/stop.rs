@@ -9,7 +9,6 @@ use afield_linux::{Errno, Pid, process};
 use afield_proto::agents;
 use afield_proto::reports::Process;
 use afield_proto::runtime::RuntimeDir;
-use afield_text::printable;
 
 use super::output;
 use crate::config::Settings;
@@ -65,10 +64,10 @@ fn of_project(all: &[Process]) -> Result<HashSet<Pid>, Failure> {
     let directory = std::env::current_dir()
         .map_err(|error| Failure::internal(format!("working directory: {}", error_text(&error))))?;
     let file = ProjectFile::find(&directory)?.ok_or_else(|| {
-        Failure::internal(printable(&format!(
+        Failure::internal(format!(
             "there is no {NAME} in or above {}: run this in a project, or name a contained job by its pid from `afield ps`",
             directory.display()
-        )))
+        ))
     })?;
 
     let is_of_project = |process: &&Process| {

@@ -153,10 +153,7 @@ pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -
             && let Ok(Some(store)) = ScratchStore::open(store, false)
             && store.changes().is_ok_and(|changes| !changes.is_empty())
         {
-            let _ = writeln!(
-                io::stderr(),
-                "afield: continuing with the changes of earlier jobs; see `afield changes`"
-            );
+            afield_proto::print_notice("continuing with the changes of earlier jobs; see `afield changes`");
         }
     }
     if view.encrypt.is_empty() {
@@ -215,11 +212,10 @@ fn unlock(directory: &Path, password: &Password) -> Result<MasterKey, Box<dyn Er
     write_new(&config_file, config.to_json().as_bytes(), 0o400)
         .inspect_err(|_| remove_incomplete(&iv_file))?;
     File::open(directory)?.sync_all()?;
-    let _ = writeln!(
-        io::stderr(),
-        "afield: created {}; the files cannot be decrypted without it and the password",
+    afield_proto::print_notice(format!(
+        "created {}; the files cannot be decrypted without it and the password",
         config_file.display()
-    );
+    ));
     Ok(key)
 }
 

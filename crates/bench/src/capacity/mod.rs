@@ -49,6 +49,7 @@ use std::io::{self, Write as _};
 use std::num::NonZeroUsize;
 use std::process::{Command, Stdio};
 
+use afield_proto::print_notice;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -186,17 +187,17 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
             Some(workload) => plan.measure(&workload, &mut figures),
             None if is_named => Err(Failure::workload_command("it is not installed for this user")),
             None => {
-                eprintln!(
-                    "afield: {} is left out: it is not installed for this user",
+                print_notice(format!(
+                    "{} is left out: it is not installed for this user",
                     name(tool)
-                );
+                ));
                 Ok(())
             }
         };
         match result {
             Err(error) if sys::termination_requested() => return Err(error),
             Err(error) => {
-                eprintln!("afield: {}: {error}", name(tool));
+                print_notice(format!("{}: {error}", name(tool)));
                 failures += 1;
             }
             Ok(()) => {}
@@ -273,7 +274,7 @@ impl Plan<'_> {
                         match setup.peer(peer, programs, self.line) {
                             Ok(figure) => figure.map_or(Ok(()), &mut report)?,
                             Err(error) if sys::termination_requested() => return Err(error),
-                            Err(error) => eprintln!("afield: {} is left out: {error}", name(peer)),
+                            Err(error) => print_notice(format!("{} is left out: {error}", name(peer))),
                         }
                     }
                 }

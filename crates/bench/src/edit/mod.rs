@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
+use afield_proto::print_notice;
 use afield_text::shell_word;
 use clap::ValueEnum;
 use serde::Serialize;
@@ -101,7 +102,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
             }
             Err(error) if sys::termination_requested() => return Err(error),
             Err(error) => {
-                eprintln!("afield: {}: {error}", name(project));
+                print_notice(format!("{}: {error}", name(project)));
                 failures += 1;
             }
         }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
+use afield_proto::print_notice;
 use afield_text::shell_word;
 
 use crate::spread::{FETCH_SOURCE, cache};
@@ -25,7 +26,7 @@ impl Recipe {
     pub fn probe(&self) -> bool {
         let is_installed = run(self.step("probe").current_dir("/"), None).is_ok();
         if !is_installed {
-            eprintln!("afield: {} is left out: it is not installed", self.0);
+            print_notice(format!("{} is left out: it is not installed", self.0));
         }
         is_installed
     }
@@ -34,7 +35,7 @@ impl Recipe {
     pub fn source(&self) -> io::Result<PathBuf> {
         let source = cache()?.join(format!("edit-{}", self.0));
         if !source.exists() {
-            eprintln!("afield: downloading {}", source.display());
+            print_notice(format!("downloading {}", source.display()));
             let draft = tempfile::tempdir_in(cache()?)?;
             run(
                 self.step("fetch")

@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use afield_proto::notice::LINE_BREAK;
 use serde::Serialize;
 
 use super::FileFixture;
@@ -129,7 +130,9 @@ fn run(mut command: Command) -> Result<(), Failure> {
         false => Err(Failure::workload_command(format!(
             "{command:?} ended with {}: {}",
             output.status,
-            String::from_utf8_lossy(&output.stderr).trim_end()
+            String::from_utf8_lossy(&output.stderr)
+                .trim_end()
+                .replace('\n', LINE_BREAK)
         ))),
     }
 }

@@ -17,6 +17,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use afield_proto::print_notice;
+
 use crate::cluster::{self, Cluster};
 use crate::delay::LinkProfile;
 use crate::{Failure, Name, own_program, workload_command};
@@ -59,7 +61,7 @@ impl<'a> FileFixture<'a> {
         // A local sshfs mount is no valid baseline for a node on another machine.
         let sshfs = match on == "embedded" || far.is_some() {
             true => Sshfs::new(tree.place(), far.map(|far| far.line))
-                .inspect_err(|error| eprintln!("afield: sshfs is left out: {error}"))
+                .inspect_err(|error| print_notice(format!("sshfs is left out: {error}")))
                 .ok(),
             false => None,
         };

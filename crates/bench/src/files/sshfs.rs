@@ -153,7 +153,7 @@ impl Sshfs {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        Err(io::Error::other(format!("ssh did not log in: {}", self.place.captured_output())).into())
+        Err(io::Error::other(format!("ssh did not log in: {:?}", self.place.captured_output())).into())
     }
 
     fn ssh(&self) -> Command {

@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use afield_proto::print_notice;
 use rustix::event::{PollFd, PollFlags};
 
 use super::Figure;
@@ -207,7 +208,7 @@ pub fn download(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
         let measured = std::thread::scope(|threads| {
             threads.spawn(|| {
                 serve(&listener, bytes)
-                    .unwrap_or_else(|error| eprintln!("afield: the simulated server: {error}"))
+                    .unwrap_or_else(|error| print_notice(format!("the simulated server: {error}")))
             });
             cost(laptop, laptop.on_node(tool, &options, &script)?)
         })?;

@@ -13,6 +13,7 @@ use std::cell::RefCell;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
+use afield_proto::print_notice;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -243,7 +244,7 @@ impl Table<'_> {
         if sys::termination_requested() {
             return Err(error);
         }
-        eprintln!("afield: {what}: {error}");
+        print_notice(format!("{what}: {error}"));
         self.failures += 1;
         Ok(())
     }

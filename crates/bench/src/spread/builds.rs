@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use afield_proto::print_notice;
 use clap::ValueEnum;
 use serde::Serialize;
 
@@ -59,10 +60,10 @@ impl Contender {
         {
             match contender.programs().iter().find(is_missing) {
                 None => selected.push(contender),
-                Some(program) if named.is_empty() => eprintln!(
-                    "afield: {} is left out: {program} is not in PATH",
+                Some(program) if named.is_empty() => print_notice(format!(
+                    "{} is left out: {program} is not in PATH",
                     name(contender)
-                ),
+                )),
                 Some(program) => {
                     return Err(Failure::Other(format!(
                         "{program} is not in PATH: install {}",

@@ -32,6 +32,7 @@ use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use afield_proto::print_notice;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -201,7 +202,7 @@ struct Report {
 
 impl Report {
     fn fail(&mut self, what: &str, why: impl std::fmt::Display) {
-        eprintln!("afield: {what}: {why}");
+        print_notice(format!("{what}: {why}"));
         self.failures += 1;
     }
 }

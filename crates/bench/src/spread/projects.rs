@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
+use afield_proto::print_notice;
 use ring::digest::{SHA256, digest};
 
 use crate::project::Project;
@@ -104,7 +105,7 @@ impl Tree {
             ))
         };
         if !source.exists() {
-            eprintln!("afield: downloading {} to {}", package.name, source.display());
+            print_notice(format!("downloading {} to {}", package.name, source.display()));
             let arguments = ["-c", FETCH_SOURCE, "sh", package.name];
             run(Command::new("sh").args(arguments).current_dir(cache()?), None).map_err(explain)?;
         }

@@ -127,7 +127,7 @@ fn run_with_output(
         .chain([why.as_str()])
         .collect();
     lines.reverse();
-    Err(io::Error::other(lines.join("\n")))
+    Err(io::Error::other(lines.join(afield_proto::notice::LINE_BREAK)))
 }
 
 /// Concurrent processes that each print a line when they are ready, and then wait for the end of their input.

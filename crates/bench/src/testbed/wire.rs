@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_proto::print_notice;
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags};
 
@@ -96,7 +97,9 @@ impl Wire {
 fn forward(devices: &[File; 2], state: &Mutex<State>, ended: &PipeReader) {
     // A real network does not wait for a CPU while compilers occupy all of them.
     if let Err(error) = sys::set_real_time() {
-        eprintln!("afield: the simulated link will lag under load: cannot get real-time priority: {error}");
+        print_notice(format!(
+            "the simulated link will lag under load: cannot get real-time priority: {error}"
+        ));
     }
 
     let began = Instant::now();

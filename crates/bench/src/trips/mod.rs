@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use afield_proto::print_notice;
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
@@ -220,7 +221,7 @@ impl<'a> Workload<'a> {
                 words: printed.lines().map(str::to_owned).collect(),
             })),
             Some(MISSING) => {
-                eprintln!("afield: {name} is left out: {} is not installed", printed.trim());
+                print_notice(format!("{name} is left out: {} is not installed", printed.trim()));
                 Ok(None)
             }
             _ => Err(Failure::Other(format!(

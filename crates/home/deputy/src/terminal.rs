@@ -43,7 +43,8 @@ pub fn print_to(terminal: &Path, text: &str) {
     // `O_NONBLOCK`, so that a terminal with stopped output does not block the caller.
     let flags = OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     if let Ok(terminal) = rustix::fs::open(terminal, flags, Mode::empty()) {
-        let _ = rustix::io::write(&terminal, format!("\r\nafield: {text}\r\n").as_bytes());
+        let line = afield_proto::notice::for_file(&terminal, text);
+        let _ = rustix::io::write(&terminal, format!("\r\n{line}").as_bytes());
     }
 }
 

@@ -163,11 +163,8 @@ impl User {
             .get(handle.or_else(|| self.stderr())?)
             .map(|handle| handle.file);
         let file = open.or_else(|| self.closed_stderr.lock().clone().map(|(_, file)| file))?;
-        let is_raw = crate::relayed_terminal::is_taken() && rustix::termios::isatty(&*file);
-        Some((
-            file,
-            format!("afield: {text}{}", if is_raw { "\r\n" } else { "\n" }),
-        ))
+        let line = afield_proto::notice::for_file(&*file, text);
+        Some((file, line))
     }
 
     /// Prints a message about a node's outage to the job's standard error. Does nothing if the write would

@@ -14,6 +14,7 @@ pub mod checkpoint;
 pub mod client;
 pub mod freeze;
 pub mod messages;
+pub mod notice;
 pub mod panic;
 pub mod place;
 pub mod progress;
@@ -26,7 +27,4 @@ pub mod start;
 pub mod text;
 pub mod trips;
 
-/// Prints `afield: TEXT` to standard error. Uses a single write, so that the lines of parallel jobs do not mix.
-pub fn print_notice(text: impl std::fmt::Display) {
-    progress::replace_line(&format!("afield: {text}\n"), false);
-}
+pub use notice::print_notice;

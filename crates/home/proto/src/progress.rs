@@ -80,9 +80,11 @@ impl Step {
 
         // A line that has wrapped could not be erased.
         let columns = tcgetwinsize(io::stderr()).map_or(0, |size| usize::from(size.ws_col));
-        let line = format!("afield: {text} ({} s)", elapsed.as_secs());
-        let visible = line.chars().filter(|letter| !letter.is_control());
-        replace_line(&visible.take(columns.wrapping_sub(1)).collect::<String>(), true);
+        let line = crate::notice::in_place(format_args!("{text} ({} s)", elapsed.as_secs()));
+        replace_line(
+            &String::from_iter(line.chars().take(columns.wrapping_sub(1))),
+            true,
+        );
     }
 
     /// Shows the step until `file` is readable, and returns false if `time_max` passes first.

@@ -1,6 +1,9 @@
 //! Formats error messages and quantities for users.
 
+use std::fmt::Display;
 use std::time::Duration;
+
+use afield_text::printable;
 
 /// Strips Rust's ` (os error N)` suffixes from an error message.
 pub fn strip_os_error_codes(text: &str) -> String {
@@ -12,6 +15,24 @@ pub fn strip_os_error_codes(text: &str) -> String {
     }
     plain.push_str(rest);
     plain
+}
+
+/// Formats a JSON `value` for a command's output, with indentation.
+pub fn json_document(value: impl Display) -> String {
+    json_line(format_args!("{value:#}"))
+}
+
+/// Formats a JSON `value` for a command's output, and ends the line. JSON itself escapes only the characters below U+0020, so this
+/// escapes the others that are not [printable]. The value stays the same.
+pub fn json_line(value: impl Display) -> String {
+    let mut text = String::new();
+    for letter in value.to_string().chars() {
+        match letter > '~' && printable(letter.encode_utf8(&mut [0; 4])) == "?" {
+            true => text += &format!("\\u{:04x}", u32::from(letter)),
+            false => text.push(letter),
+        }
+    }
+    text + "\n"
 }
 
 /// Formats a duration in microseconds, milliseconds or seconds.

@@ -272,11 +272,7 @@ fn serve(
         Ok(status) => process::die(status),
         Err(error) => {
             process::kill_and_reap(child);
-            let text = format!(
-                "afield: supervisor: {}\n",
-                strip_os_error_codes(&error.to_string())
-            );
-            let _ = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
+            afield_proto::print_notice(strip_os_error_codes(&format!("supervisor: {error}")));
             process::exit(process::EXIT_OWN_FAILURE.into())
         }
     }

@@ -52,6 +52,11 @@ fn refused(arena: &Arena, arguments: &[&str], words: &[&str]) -> Outcome {
 }
 
 #[test]
+fn control_characters_in_a_programs_name_are_escaped() {
+    crate::common::accounts::check(script!("errors/control_characters.sh"));
+}
+
+#[test]
 fn unknown_node() {
     let mut arena = Arena::new(Mode::EMBEDDED);
     refused(&arena, &["run", "--on", "nowhere", "true"], &["nowhere"]);

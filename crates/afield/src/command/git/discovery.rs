@@ -38,10 +38,10 @@ pub fn cross_mount_points(resources: &NodeResources) {
 
     match ceilings(&tops).and_then(|ceilings| add_ceilings(&ceilings)) {
         Ok(()) => set_variable(ACROSS_VARIABLE, "1"),
-        Err(error) => afield_proto::print_notice(afield_text::printable(&format!(
+        Err(error) => afield_proto::print_notice(format!(
             "git will not find its repository from within the node's directories: {}; set {ACROSS_VARIABLE}=1 to let it cross all mount points",
             error_text(&error)
-        ))),
+        )),
     }
 }
 

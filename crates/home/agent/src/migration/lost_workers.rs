@@ -150,9 +150,10 @@ fn replace_success(connections: Arc<Connections>, first: Pid, text: String) {
 
 /// Writes a message to the standard error of a native process.
 fn print_for(pid: Pid, text: &str) {
-    let line = format!("afield: {text}\n");
-    let written =
-        pidfd::descriptor_of(pid, 2).and_then(|file| std::fs::File::from(file).write_all(line.as_bytes()));
+    let written = pidfd::descriptor_of(pid, 2).and_then(|file| {
+        let line = afield_proto::notice::for_file(&file, text);
+        std::fs::File::from(file).write_all(line.as_bytes())
+    });
     if let Err(error) = written {
         tracing::warn!(%pid, "{text} (its standard error: {error})");
     }

@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use afield_link::identity::Anchor;
 use afield_link::resources::NodeResources;
 use afield_proto::text::strip_os_error_codes;
-use afield_text::printable;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
 use super::job::Job;
@@ -61,13 +60,13 @@ impl ServerUse {
             Ok(true) => "has changed".to_owned(),
             Err(error) => format!("may have changed ({})", strip_os_error_codes(&error.to_string())),
         };
-        Some(printable(&format!(
+        Some(format!(
             "home's {} {verb} while this job used {} at home. If a server such as sccache has written the \
                  job's outputs there, the job has used the node's older files instead: turn that server off for jobs, \
                  or run them without the volume",
             directory.display(),
             self.socket
-        )))
+        ))
     }
 }
 

@@ -24,7 +24,6 @@ mod walks;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
-use std::io::Write;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -304,6 +303,5 @@ fn fork_orphan() -> Result<bool, Error> {
 }
 
 fn notify(text: &str) {
-    // Standard error may have no reader.
-    let _ = std::io::stderr().write_all(format!("afield: {}\n", strip_os_error_codes(text)).as_bytes());
+    afield_proto::print_notice(strip_os_error_codes(text));
 }

@@ -108,11 +108,8 @@ pub fn may_run_natively() -> bool {
 /// that ended the program, and `reason` what prevents the restart.
 pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
     let pid = Pid::current();
-    let line = format!(
-        "afield: {why}; {name} ({pid}) cannot run again: {}\n",
-        strip_os_error_codes(reason)
-    );
-    let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
+    let reason = strip_os_error_codes(reason);
+    afield_proto::print_notice(format!("{why}; {name} ({pid}) cannot run again: {reason}"));
     crate::loss::exit_lost()
 }
 

@@ -173,8 +173,7 @@ pub fn run(job: &Job) -> AlternativeStart {
         return instead;
     }
     let message = afield_linux::features::explain(error.to_string());
-    let line = format!("afield: {}\n", strip_os_error_codes(&message));
-    let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
+    afield_proto::print_notice(strip_os_error_codes(&message));
     process::exit(error.status())
 }
 

@@ -13,6 +13,7 @@ use afield_linux::seccomp::{self, Answer, Notification};
 use afield_linux::{Pid, pidfd};
 use afield_loader::alignment;
 use afield_programs::Role;
+use afield_proto::print_notice;
 use afield_sched::{Program, Ticket};
 
 use super::{Step, Supervisor, Traced};
@@ -36,7 +37,7 @@ impl Supervisor {
         };
         if let Some(broker) = &self.broker
             && broker.serve(self.listeners[listener].file.as_fd(), &call, |text| {
-                self.print(text)
+                print_notice(text)
             })
         {
             return Ok(());
@@ -115,9 +116,11 @@ impl Supervisor {
         {
             self.warned_setuid = true;
             let path = String::from_utf8_lossy(&path);
-            self.print(&match is_snap {
+            print_notice(match is_snap {
                 true => format!("{path} {}", afield_programs::SNAP_ADVICE),
-                false => format!("{path}: programs that change the user do not work below `run --spread`; run it before or after"),
+                false => format!(
+                    "{path}: programs that change the user do not work below `run --spread`; run it before or after"
+                ),
             });
         }
         let (process, end) = match pidfd::open(call.tid) {
@@ -178,7 +181,7 @@ impl Supervisor {
         if let Some(tool) = tool.filter(|tool| !self.checked_tools.contains(&tool.name)) {
             self.checked_tools.push(tool.name);
             if let Some(advice) = tool.advice() {
-                self.print(&advice);
+                print_notice(advice);
             }
         }
         let count = Role::GnuParallel

@@ -7,6 +7,7 @@ use afield_home_sys::process::EXIT_OWN_FAILURE;
 use afield_linux::seccomp::Notification;
 use afield_linux::{Pid, memory, pidfd};
 use afield_proto::messages::LossCause;
+use afield_proto::print_notice;
 use afield_sched::Program;
 
 use super::Supervisor;
@@ -33,7 +34,7 @@ impl Supervisor {
         }
 
         if is_incomplete {
-            self.print(&afield_proto::text::lost_workers("a node"));
+            print_notice(afield_proto::text::lost_workers("a node"));
         }
         libc::W_EXITCODE(EXIT_OWN_FAILURE.into(), 0)
     }
@@ -80,7 +81,7 @@ impl Supervisor {
         if !why.is_empty() {
             self.report.count_rerun();
             if !is_routine {
-                self.print(&format!("{why}; running process {} again", call.tid));
+                print_notice(format!("{why}; running process {} again", call.tid));
             }
         }
 
@@ -107,7 +108,7 @@ impl Supervisor {
                     true => "when a node has a free CPU",
                     false => "elsewhere",
                 };
-                self.print(&format!("{why}; running its build steps again {place}"));
+                print_notice(format!("{why}; running its build steps again {place}"));
             }
         }
 

@@ -23,6 +23,7 @@ use afield_home_sys::process;
 use afield_linux::{Pid, ptrace, seccomp};
 use afield_proto::messages::RemoteUsage;
 use afield_proto::place::NamedNode;
+use afield_proto::print_notice;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
 use crate::Spread;
@@ -385,7 +386,7 @@ impl Supervisor {
         if !self
             .leftovers
             .iter()
-            .all(|files| files.save(|notice| self.print(notice)))
+            .all(|files| files.save(|notice| print_notice(notice)))
             && status == 0
         {
             status = libc::W_EXITCODE(process::EXIT_OWN_FAILURE.into(), 0);
@@ -395,7 +396,7 @@ impl Supervisor {
         self.report
             .finish(status, &self.spread, self.child, self.agent.as_mut());
         if let Some(advice) = advice {
-            self.print(&advice);
+            print_notice(advice);
         }
         // If saving fails, the profiles are simply learned again.
         if let Err(error) = self.placing.save() {
@@ -503,12 +504,8 @@ impl Supervisor {
                 true => format!("{why}; {meanwhile}"),
                 false => format!("node {}: {why}; {meanwhile}", node.name),
             };
-            self.print(&text);
+            print_notice(text);
         }
-    }
-
-    fn print(&self, text: &str) {
-        let _ = rustix::io::write(rustix::stdio::stderr(), format!("afield: {text}\n").as_bytes());
     }
 
     /// Polls for programs that exited before their resource usage was first sampled, and records their exits.
@@ -591,7 +588,7 @@ impl Supervisor {
             }
         }
         if let Some(notice) = self.abandoned.check(now, || self.report.job_cpu()) {
-            self.print(&notice);
+            print_notice(notice);
         }
         self.placing.try_again();
         self.check_delayed(now);

@@ -16,6 +16,7 @@ use afield_linux::arch::page_bytes;
 use afield_linux::{Pid, proc};
 use afield_proto::client;
 use afield_proto::freeze::Freeze;
+use afield_proto::print_notice;
 use afield_sched::Program;
 
 use super::Supervisor;
@@ -127,7 +128,7 @@ impl Supervisor {
         for process in computing {
             if self.off_home.attempts.get(&process) == Some(&ATTEMPTS_MAX) {
                 self.count_attempt(process);
-                self.print(&format!(
+                print_notice(format!(
                     "process {process} computes at home, because it cannot move (see `afield log`)"
                 ));
             } else if !self.send_away(process, false) {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use afield_proto::activity::GuestEvent;
 use afield_proto::messages::ToSupervisor;
+use afield_proto::print_notice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{AGENT, Supervisor};
@@ -57,7 +58,7 @@ impl Supervisor {
             self.placing.node(node, None);
         }
         if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
-            self.print(&match self.running.any_remote() {
+            print_notice(match self.running.any_remote() {
                 true => "the agent is gone; the programs that were on nodes run again if they can".to_owned(),
                 false if self.spread.avoids_home => format!("agent: {why}; programs wait for a node"),
                 false => format!("agent: {why}; programs run here meanwhile"),
@@ -123,7 +124,7 @@ impl Supervisor {
                 }
                 Ok(Some(ToSupervisor::Guest(process, GuestEvent::Lost, _))) => {
                     if let Some(notice) = self.report.lost(process) {
-                        self.print(&notice);
+                        print_notice(notice);
                     }
                 }
                 Ok(Some(ToSupervisor::Guest(process, event, time))) => {
@@ -133,7 +134,7 @@ impl Supervisor {
                     self.report
                         .guest(process, event, time.elapsed().unwrap_or_default());
                 }
-                Ok(Some(ToSupervisor::Notice(text))) => self.print(&text),
+                Ok(Some(ToSupervisor::Notice(text))) => print_notice(text),
                 Ok(Some(ToSupervisor::Traffic(traffic))) => self.report.traffic(traffic),
                 Ok(None) => return,
                 Err(error) => self.without_agent(&error.to_string()),

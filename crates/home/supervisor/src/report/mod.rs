@@ -438,10 +438,7 @@ impl Reporter {
         if status == libc::SIGINT && !lines.is_empty() && io::stderr().is_terminal() {
             let _ = io::stderr().write_all(b"\n");
         }
-        for line in lines {
-            let line = format!("afield: {}\n", line.replace(char::is_control, "?"));
-            let _ = io::stderr().write_all(line.as_bytes());
-        }
+        lines.into_iter().for_each(afield_proto::print_notice);
     }
 }
 

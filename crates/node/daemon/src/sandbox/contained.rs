@@ -268,6 +268,7 @@ impl Program for FirstProcess {
         );
 
         let name = String::from_utf8_lossy(self.spawn.arguments.first().unwrap_or(&self.spawn.program));
+        let name = afield_text::printable(&name);
         // The status remains if standard error is closed.
         let _ = rustix::io::write(
             process::borrow(2),

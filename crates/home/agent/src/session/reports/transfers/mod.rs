@@ -13,6 +13,7 @@ use afield_file_service::files::FileService;
 use afield_link::wire::{HandleHeader, HandleOp, presentable};
 use afield_linux::Pid;
 use afield_proto::messages::RunRequest;
+use afield_proto::notice;
 use afield_proto::progress::QUIET_TIME;
 use afield_proto::reports::Transfer;
 use afield_streams::table::{OutputKind, Streams};
@@ -253,7 +254,7 @@ impl Reports {
             self.transfers.with_screen(job, |screen| match terminal {
                 Some(terminal) => screen.show(
                     terminal,
-                    &format!("afield: node {}: {text}", self.link.name()),
+                    &notice::in_place(format!("node {}: {text}", self.link.name())),
                     now,
                 ),
                 None => screen.hide(),
