@@ -14,7 +14,7 @@ use afield_confine::repositories::{outer_git_directories, pointer};
 pub struct Checkout {
     pub root: PathBuf,
     /// The directory that all checkouts share.
-    repository: PathBuf,
+    pub repository: PathBuf,
 }
 
 impl Checkout {

@@ -16,6 +16,21 @@ fn an_approval_covers_linked_worktrees() {
 }
 
 #[test]
+fn a_revoked_approval_does_not_return() {
+    in_project(script!("habits/revoked.sh"));
+}
+
+#[test]
+fn an_approval_does_not_pass_through_a_reused_path() {
+    in_project(script!("habits/reused_path.sh"));
+}
+
+#[test]
+fn an_approval_of_0_6_0_covers_no_later_checkout() {
+    in_project(script!("habits/old_approvals.sh"));
+}
+
+#[test]
 fn a_job_warns_if_a_checkout_has_removed_the_file() {
     in_project(script!("habits/removed.sh"));
 }
