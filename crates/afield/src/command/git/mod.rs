@@ -1,4 +1,4 @@
-//! The facts about git that `afield run` and `afield init` need, so that a volume does not mislead it.
+//! The facts about git and Jujutsu that `afield run` and `afield init` need, so that a volume does not mislead them.
 //!
 //! git itself is never run. It may be missing, or refuse a repository of another owner, as in many containers. Even `git ls-files` runs
 //! `core.fsmonitor`, and in a partial clone can start a fetch, and the options that prevent this differ between versions. A child
@@ -7,6 +7,7 @@
 
 mod discovery;
 mod index;
+mod jujutsu;
 mod repository;
 mod tracked;
 
@@ -22,12 +23,15 @@ use crate::failure::error_text;
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {}", path.display(), error_text(source))]
 pub struct GitError {
+    /// The name of the program that the file belongs to.
+    pub tool: &'static str,
     path: PathBuf,
     source: io::Error,
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> GitError {
     move |source| GitError {
+        tool: "git",
         path: path.to_owned(),
         source,
     }

@@ -16,8 +16,8 @@
 //! would save a repeated pytest two waits, and `own` saves it none. Editors run mypy, and any import at home writes bytecode to
 //! `.venv`, which would end a job that holds those directories.
 //!
-//! A comment in the file says why a directory is left out: git tracks files there, a makefile has a rule for it, or it seems to have
-//! sources.
+//! A comment in the file says why a directory is left out: git or Jujutsu tracks files there, a makefile has a rule for it, or it
+//! seems to have sources.
 
 use std::path::{Path, PathBuf};
 
@@ -119,10 +119,10 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
 
     let workspace = root.ancestors().find(|above| above.join("Cargo.lock").exists());
     if let Some(workspace) = workspace.filter(|workspace| has(&["Cargo.toml"]) && *workspace != root) {
-        return Err(Failure::internal(printable(&format!(
+        return Err(Failure::internal(format!(
             "this seems to be part of the cargo workspace {}: run this there, or `cargo generate-lockfile` here first",
             workspace.display()
-        ))));
+        )));
     }
 
     let (volumes, omitted_volumes) = select(root, volumes, "volumes", objection_to_volume);
@@ -256,7 +256,7 @@ fn select(root: &Path, mut candidates: Vec<Entry>, key: &str, objection: Objecti
     for (position, (entry, path)) in candidates.into_iter().zip(&paths).enumerate() {
         let why = match found.as_ref().map(|found| &found[position]) {
             _ if path.is_symlink() || path.is_file() => Some("it is a symbolic link or a file".to_owned()),
-            Err(error) => Some(format!("git may track files there: {error}")),
+            Err(error) => Some(format!("{} may track files there: {error}", error.tool)),
             Ok(Some(tracked)) => Some(format!("it {}", tracked::describe(tracked, root))),
             Ok(None) => objection(root, path),
         };

@@ -1,8 +1,8 @@
-//! Keeps the volumes of an `afield.toml` from hiding files that git tracks. In the job, git would take those for deleted.
+//! Keeps the volumes of an `afield.toml` from hiding files that git or Jujutsu tracks. In the job, they would take those for deleted.
 
 use std::path::{Path, PathBuf};
 
-use afield_text::{printable, shell_word};
+use afield_text::shell_word;
 
 use crate::command::git::{Tracked, tracked_in};
 use crate::config::project::ProjectFile;
@@ -10,12 +10,13 @@ use crate::failure::Failure;
 
 /// Fails if one of `volumes` hides more than placeholders, or might. Returns a warning for each that hides those.
 pub fn check(file: &ProjectFile, volumes: &[PathBuf]) -> Result<Vec<String>, Failure> {
-    let refusal = |text: String| Failure::internal(printable(&format!("{}: {text}", file.name())));
+    let refusal = |text: String| Failure::internal(format!("{}: {text}", file.name()));
     let found = tracked_in(&file.root, volumes).map_err(|error| {
         let options: Vec<String> = volumes.iter().map(|volume| option(volume)).collect();
         refusal(format!(
-            "cannot tell whether its volumes hide files that git tracks: {error}. \
+            "cannot tell whether its volumes hide files that {} tracks: {error}. \
              Repair that, or add `{}` to use them anyway",
+            error.tool,
             options.join(" ")
         ))
     })?;
@@ -36,9 +37,13 @@ pub fn check(file: &ProjectFile, volumes: &[PathBuf]) -> Result<Vec<String>, Fai
                 "{problem}, so `git commit -a` in a job would record its deletion; `git rm --cached {}` ends this warning",
                 shell_word(&path)
             )),
-            Tracked::File(_) | Tracked::Submodule(_) => {
+            Tracked::File(_) | Tracked::JujutsuFile(_) | Tracked::Submodule(_) => {
+                let consequence = match tracked {
+                    Tracked::JujutsuFile(_) => "jj in a job would record tracked files as deleted",
+                    _ => "git in a job would report tracked files as deleted",
+                };
                 return Err(refusal(format!(
-                    "{problem}, so git in a job would report tracked files as deleted. Remove it from \
+                    "{problem}, so {consequence}. Remove it from \
                      `volumes` and run `afield init`, or add `{}` to use it anyway",
                     option(volume)
                 )));
@@ -54,6 +59,7 @@ pub fn describe(tracked: &Tracked, root: &Path) -> String {
         Tracked::Placeholder(path) | Tracked::File(path) => {
             format!("covers {}, which git tracks", shown(path, root))
         }
+        Tracked::JujutsuFile(path) => format!("covers {}, which Jujutsu tracks", shown(path, root)),
         Tracked::Submodule(path) => format!("overlaps the submodule {}", shown(path, root)),
     }
 }
