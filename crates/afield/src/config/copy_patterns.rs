@@ -39,7 +39,7 @@ pub fn selection(project: &Project, volume: &Path, target: &Path) -> Option<Sele
     })
 }
 
-fn pattern_in(entry: &str, volume: &Path) -> Option<Pattern> {
+pub(super) fn pattern_in(entry: &str, volume: &Path) -> Option<Pattern> {
     let path = Path::new(entry.strip_prefix('!').unwrap_or(entry));
     let [path, volume] = [path, volume].map(|path| path.strip_prefix(".").unwrap_or(path));
 

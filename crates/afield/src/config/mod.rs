@@ -12,6 +12,7 @@ mod file;
 pub mod hosts;
 mod log_aliases;
 pub mod node_directories;
+mod pattern_warnings;
 pub mod ports;
 pub mod project;
 mod scheduling;

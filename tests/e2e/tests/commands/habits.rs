@@ -38,6 +38,11 @@ fn a_volume_hides_no_file_that_jujutsu_tracks() {
 }
 
 #[test]
+fn misplaced_patterns_get_warnings() {
+    in_project(script!("habits/patterns.sh"));
+}
+
+#[test]
 fn a_job_warns_if_a_checkout_has_removed_the_file() {
     in_project(script!("habits/removed.sh"));
 }

@@ -151,6 +151,7 @@ impl Merger<'_> {
             )),
             (Approval::Valid, None) => {
                 let project = self.file.parse()?;
+                project.warnings().into_iter().for_each(|text| self.note(text));
                 if self.yields_to_fallback(&project)? {
                     return Ok(());
                 }

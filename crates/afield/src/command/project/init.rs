@@ -37,8 +37,11 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
         return output(&format!("{name} no longer applies{others}\n"));
     }
 
-    file.parse()?;
+    let project = file.parse()?;
     show(&file)?;
+    for warning in project.warnings() {
+        afield_proto::print_notice(format!("{name}: {warning}"));
+    }
 
     if file.approval(settings)? == Approval::Valid
         || choice.approve
