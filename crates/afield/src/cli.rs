@@ -267,9 +267,19 @@ pub struct Run {
     pub view: ViewOptions,
     #[command(flatten)]
     pub reports: reporting::ReportOptions,
+    /// Whether the job is `afield shell`, to which the settings `spread` and `fallback` do not apply.
+    #[arg(skip)]
+    pub is_shell: bool,
     /// The command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
+}
+
+impl Run {
+    /// Returns the job's priority if it is to wait in the queue.
+    pub fn priority_in_queue(&self) -> Option<i32> {
+        self.priority.or(self.queue.then_some(0))
+    }
 }
 
 #[derive(Debug, Args)]
@@ -480,7 +490,7 @@ pub enum NodeCommand {
     Pod(nodes::Pod),
     /// Open a shell on a machine of a Slurm allocation
     #[command(hide = true)]
-    Step(nodes::Step),
+    Step(crate::config::slurm::Step),
     /// Stop accepting new programs on this machine's node and exit after the last one
     Drain {
         /// Do not wait for exit

@@ -1,5 +1,6 @@
 //! Command failures: a message and an exit code that follows env(1).
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io;
 
@@ -28,6 +29,17 @@ impl Failure {
             code: EXIT_INTERNAL,
         }
     }
+
+    /// Creates the failure for an `error` in executing `program`.
+    pub fn not_started(program: &OsStr, error: &io::Error) -> Self {
+        Self {
+            message: format!("{}: {}", program.display(), error_text(error)),
+            code: match error.kind() {
+                io::ErrorKind::NotFound => NOT_FOUND,
+                _ => NOT_EXECUTABLE,
+            },
+        }
+    }
 }
 
 macro_rules! own {
@@ -41,12 +53,16 @@ macro_rules! own {
 }
 
 own!(
-    crate::config::ConfigError,
     afield_agent::AgentError,
     afield_proto::client::ClientError,
     afield_proto::runtime::RuntimeError,
     afield_link::secure::files::FileError,
 );
+
+/// Returns a function that reports an I/O error as `SUBJECT: ERROR`.
+pub fn about(subject: impl Display) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::internal(format!("{subject}: {}", error_text(&error)))
+}
 
 /// Formats an I/O error without the `(os error N)` suffix.
 pub fn error_text(error: &io::Error) -> String {

@@ -4,6 +4,18 @@
 //! dispositions and descriptors unchanged. The Rust runtime would ignore `SIGPIPE` and open `/dev/null` in
 //! place of closed standard descriptors.
 //!
+//! # Layout
+//!
+//! A module uses only those in the rows below it.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `command` | parses, calls and prints, with a folder for each subject |
+//! | `job` | resolves `afield run` into a plan, and carries that out |
+//! | `contact`, `project`, `events`, `doctor`, `apparmor` | the agent and nodes, `afield.toml`, the event log, and checks of the system |
+//! | `cli`, `output` | clap's types; tables |
+//! | `config` | the settings |
+//!
 //! # Index of modules
 //!
 //! `docs/architecture.md` gives the overview. Each path starts with the directory name of its crate.
@@ -18,7 +30,7 @@
 //! | file identity, `stat`, and paths through `/proc/self/fd` | `trace::{identities, stat_result}`, `intercept::{status, locate}`, `file_client::client::status`, `link::identity` |
 //! | file systems and mounts | `fuse_device::connections`, `daemon::sandbox::filesystems` |
 //! | a node's devices in home's tree | `devices::install`, `fuse_device::grafts`, `link::devices`, `jobs::queue::devices` |
-//! | git and volumes; removing a volume | `afield::command::git`, `intercept::removals` |
+//! | git and volumes; removing a volume | `afield::project::git`, `intercept::removals` |
 //! | write-behind | `file_client::write_behind`, `file_service::files::write_behind` |
 //! | deferred changes to files | `link::deferred`, `file_client::client::deferral`, `file_service::files::deferred`, `agent::session::writes::lost_writes`, `rerun::salvage` |
 //! | the files that a job holds, and their recall | `file_client::caches::holdings`, `file_client::spares`, `file_client::client::delegation`, `file_service::files::delegation`, `file_service::coherence::recalls` |
@@ -65,9 +77,15 @@
 // The test harness provides its own entry point.
 #![cfg_attr(test, allow(dead_code))]
 
+mod apparmor;
 mod cli;
 mod command;
 mod config;
+mod contact;
 mod doctor;
+mod events;
 mod failure;
+mod job;
+mod output;
+mod project;
 mod sys;

@@ -15,9 +15,6 @@ pub struct ContainArguments {
     /// much less often. It cannot move to another machine.
     #[arg(long)]
     pub contain: bool,
-    /// The directory of the project whose container the job joins. Only its `afield.toml` sets this.
-    #[arg(skip)]
-    pub project: Option<std::path::PathBuf>,
     /// Make a TCP port of the container reachable on this machine's localhost, like Docker's -p. `auto` does so for
     /// all of the job's servers
     #[arg(
@@ -35,9 +32,6 @@ pub struct ContainArguments {
         hide_short_help = true
     )]
     pub home_port: Vec<Port>,
-    /// The ports that a project's file publishes. Home binds them only while the job listens.
-    #[arg(skip)]
-    pub on_demand: Vec<PortPair>,
 }
 
 impl ContainArguments {
@@ -45,7 +39,7 @@ impl ContainArguments {
         let distinct = |ports: Vec<PortPair>| Vec::from_iter(BTreeSet::from_iter(ports));
         Ports {
             published: distinct(Publish::ports(&self.publish)),
-            on_demand: distinct(self.on_demand.clone()),
+            on_demand: Vec::new(),
             is_automatic: self.publish.contains(&Publish::Auto),
             at_home: distinct(self.home_port.iter().map(|port| port.0).collect()),
         }

@@ -214,18 +214,3 @@ pub struct NodeVolumes {
     #[arg(long, group = "action")]
     pub json: bool,
 }
-
-#[derive(Debug, Args)]
-pub struct Step {
-    /// Id of the job, or of its component that has the machine
-    #[arg(long, value_name = "ID")]
-    pub job: String,
-    /// Index of that component in a heterogeneous job
-    #[arg(long, value_name = "N")]
-    pub group: Option<u64>,
-    /// CPUs that the job has on the machine
-    #[arg(long, value_name = "N")]
-    pub cpus: u32,
-    /// The machine's name in Slurm
-    pub machine: String,
-}

@@ -20,17 +20,12 @@ pub struct ReportOptions {
     pub summary: bool,
     /// With --spread: write a Chrome trace, for Perfetto
     #[arg(long, value_name = "FILE", hide_short_help = true)]
-    timeline: Option<PathBuf>,
+    pub timeline: Option<PathBuf>,
 }
 
 impl ReportOptions {
-    /// Checks the options and creates the timeline's file, so that a mistake does not cost a whole run.
-    pub fn check(&self, is_spread: bool) -> Result<Reporting, Failure> {
-        if !is_spread && self.timeline.is_some() {
-            return Err(Failure::internal(
-                "--timeline describes a spread job: add --spread, or use `afield explain PID`",
-            ));
-        }
+    /// Creates the timeline's file now, so that a mistake does not cost a whole run.
+    pub fn open(&self, is_spread: bool) -> Result<Reporting, Failure> {
         let open = |path: &PathBuf| match create(path) {
             Ok(file) => Ok((path.clone(), Arc::new(file))),
             Err(error) => Err(Failure::internal(format!(

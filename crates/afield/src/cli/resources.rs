@@ -27,7 +27,4 @@ pub struct ResourceOptions {
     /// Make outgoing TCP connections from the node, instead of through this machine
     #[arg(long, help_heading = "Data on the node", hide_short_help = true)]
     pub node_network: bool,
-    /// The files that a project's `copy` selects. No option sets this.
-    #[arg(skip)]
-    pub copies: Vec<afield_link::copies::Selection>,
 }

@@ -4,12 +4,7 @@ use std::path::{Path, PathBuf};
 
 use afield_link::shortcuts::{Shortcuts, UnknownShortcut};
 
-use super::{ConfigError, Environment, GRACE_SECONDS_MAX, READERS_MAX, Setting, Source, file};
-
-/// Returns the default path of the configuration file.
-pub(super) fn default_path(environment: Environment<'_>) -> PathBuf {
-    folder(environment).join("config.toml")
-}
+use super::{ConfigError, Environment, GRACE_SECONDS_MAX, READERS_MAX, Setting, Settings, Source, file};
 
 /// Returns the configuration directory: `$XDG_CONFIG_HOME/afield` or `~/.config/afield`.
 pub(super) fn folder(environment: Environment<'_>) -> PathBuf {
@@ -35,22 +30,35 @@ pub(super) fn folder_in(
     folder.join("afield")
 }
 
-pub(super) fn choose<T>(
-    (option_name, option): (&'static str, Option<T>),
-    (variable_name, variable): (&'static str, Option<T>),
-    file: Option<(T, usize)>,
-    default: T,
-) -> Setting<T> {
-    let (value, source) = if let Some(value) = option {
-        (value, Source::Option(option_name))
-    } else if let Some(value) = variable {
-        (value, Source::Environment(variable_name))
-    } else if let Some((value, line)) = file {
-        (value, Source::File(line))
-    } else {
-        (default, Source::Default)
-    };
-    Setting { value, source }
+/// The sources of settings, other than options.
+pub(super) struct Sources<'a> {
+    pub environment: Environment<'a>,
+    /// The text of the configuration file.
+    pub text: &'a str,
+}
+
+impl Sources<'_> {
+    /// Returns the value of the variable `name`, or else the file's `entry`, or else `default`.
+    pub fn get<T>(
+        &self,
+        name: &'static str,
+        parse: impl Fn(Environment<'_>, &'static str) -> Result<Option<T>, ConfigError>,
+        entry: file::Entry<T>,
+        default: T,
+    ) -> Result<Setting<T>, ConfigError> {
+        let (value, source) = match (parse(self.environment, name)?, file::with_line(self.text, entry)) {
+            (Some(value), _) => (value, Source::Environment(name)),
+            (None, Some((value, line))) => (value, Source::File(line)),
+            (None, None) => (default, Source::Default),
+        };
+        Ok(Setting { value, source })
+    }
+}
+
+pub(super) fn path(environment: Environment<'_>, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
+    Ok(environment(name)
+        .filter(|value| !value.is_empty())
+        .map(super::absolute))
 }
 
 pub(super) fn text(environment: Environment<'_>, name: &'static str) -> Result<Option<String>, ConfigError> {
@@ -89,7 +97,7 @@ pub(super) fn shortcuts(names: Setting<Vec<String>>) -> Result<Setting<Shortcuts
     Ok(Setting { value, source })
 }
 
-pub(super) fn boolean(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {
+pub fn boolean(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {
     text(environment, name)?
         .map(|text| match text.to_ascii_lowercase().as_str() {
             "1" | "true" | "yes" | "on" => Ok(true),
@@ -120,42 +128,26 @@ pub(super) fn size(environment: Environment<'_>, name: &'static str) -> Result<O
         .map_err(|message| ConfigError::Value { name, message })
 }
 
-/// Validates the timeout for reconnecting to a node, if an environment variable set it. Values from the
-/// configuration file are validated during parsing.
-pub(super) fn grace(setting: Setting<u64>) -> Result<Setting<u64>, ConfigError> {
-    match setting.source {
-        Source::Environment(name) if !(1..=GRACE_SECONDS_MAX).contains(&setting.value) => {
-            Err(ConfigError::Value {
-                name,
-                message: file::grace_message(setting.value),
-            })
+/// Checks the values that an option or a variable has set. The file's parser checks the others.
+pub(super) fn check_values(settings: &Settings) -> Result<(), ConfigError> {
+    let (log, readers, grace) = (&settings.log, &settings.readers, &settings.grace_seconds);
+    let outside = |value: u64, max| Some(value).filter(|value| !(1..=max).contains(value));
+    let problems = [
+        (&log.source, file::log_filter(&log.value).err()),
+        (
+            &readers.source,
+            outside(readers.value, READERS_MAX).map(file::readers_message),
+        ),
+        (
+            &grace.source,
+            outside(grace.value, GRACE_SECONDS_MAX).map(file::grace_message),
+        ),
+    ];
+
+    problems.into_iter().try_for_each(|problem| match problem {
+        (Source::Environment(name) | Source::Option(name), Some(message)) => {
+            Err(ConfigError::Value { name, message })
         }
-        _ => Ok(setting),
-    }
-}
-
-pub(super) fn log(setting: Setting<String>) -> Result<Setting<String>, ConfigError> {
-    let name = match setting.source {
-        Source::Environment(name) | Source::Option(name) => name,
-        Source::Default | Source::File(_) => return Ok(setting),
-    };
-    match file::log_filter(&setting.value) {
-        Ok(_) => Ok(setting),
-        Err(message) => Err(ConfigError::Value { name, message }),
-    }
-}
-
-pub(super) fn readers(setting: Setting<u64>) -> Result<Setting<u64>, ConfigError> {
-    let name = match setting.source {
-        Source::Environment(name) | Source::Option(name) => name,
-        Source::Default | Source::File(_) => return Ok(setting),
-    };
-    if (1..=READERS_MAX).contains(&setting.value) {
-        Ok(setting)
-    } else {
-        Err(ConfigError::Value {
-            name,
-            message: file::readers_message(setting.value),
-        })
-    }
+        _ => Ok(()),
+    })
 }

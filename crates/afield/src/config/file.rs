@@ -125,7 +125,7 @@ struct Node {
 }
 
 /// The position of a wrong key or value, and what is wrong with it.
-pub(super) type Invalid = (Range<usize>, String);
+pub type Invalid = (Range<usize>, String);
 
 /// Parses the configuration in `text`. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
@@ -133,7 +133,7 @@ pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
 }
 
 /// Parses any file with the configuration's syntax and messages.
-pub(super) fn parse_as<T: DeserializeOwned>(
+pub fn parse_as<T: DeserializeOwned>(
     path: &Path,
     text: &str,
     validate: impl FnOnce(T) -> Result<T, Invalid>,

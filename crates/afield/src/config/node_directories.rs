@@ -2,12 +2,13 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use afield_confine::paths::resolve;
 use afield_link::resources::NodeDirectory;
 
-use super::Settings;
 use super::views::ConfiguredPath;
+use super::{Settings, absolute};
 
 /// The value that stands for no directory.
 pub const NONE: &str = "none";
@@ -42,6 +43,11 @@ pub fn parse(text: &OsStr) -> Result<NodeDirectory, SyntaxError> {
 /// Expands a leading `~`, which a shell leaves alone in the middle of a word.
 pub fn expand(path: PathBuf) -> PathBuf {
     ConfiguredPath::try_from(path.clone()).map_or(path, |path| path.0)
+}
+
+/// Returns the path at which a job sees `given`. It identifies a volume.
+pub fn target_of(given: &Path) -> PathBuf {
+    resolve(&absolute(expand(given.to_owned()))).path
 }
 
 pub fn check_saved(text: &str) -> Result<(), SyntaxError> {

@@ -1,14 +1,11 @@
 //! Parses the `[scheduling]` table of the configuration file. The table sets the time allowed for evacuating
 //! a node, the job queue's time slice, the memory that home keeps free, and whether home computes.
 
-use std::fmt;
-
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::environment::{boolean, choose, number, size};
-use super::file::with_line;
-use super::{ConfigError, Environment, Setting, line};
+use super::environment::{Sources, boolean, number, size};
+use super::{ConfigError, Setting};
 
 /// The `[scheduling]` table as written in the configuration file.
 #[derive(Debug, Default, Deserialize)]
@@ -22,7 +19,7 @@ pub struct Table {
 }
 
 /// The effective values of the `[scheduling]` table.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Scheduling {
     /// Time that a node gives its guests to leave after `SIGTERM`.
     pub drain_seconds: Setting<u64>,
@@ -37,49 +34,20 @@ pub struct Scheduling {
 }
 
 impl Scheduling {
-    pub(super) fn resolve(
-        table: Table,
-        source: &str,
-        environment: Environment<'_>,
-    ) -> Result<Self, ConfigError> {
-        let setting = |variable, entry, default| {
-            number(environment, variable)
-                .map(|value| choose(("", None), (variable, value), with_line(source, entry), default))
-        };
-        let reserve = "AFIELD_SCHEDULING_RESERVE_BYTES";
-        let compute = "AFIELD_SCHEDULING_COMPUTE_AT_HOME";
+    pub(super) fn resolve(table: Table, from: &Sources<'_>) -> Result<Self, ConfigError> {
         let drain = afield_daemon::listener::DRAIN_TIME_DEFAULT.as_secs();
+        // A login machine shares its configuration with the machines on which batch scripts run.
+        let computes = (table.compute_at_home).filter(|_| (from.environment)("SLURMD_NODENAME").is_none());
         Ok(Self {
-            drain_seconds: setting("AFIELD_SCHEDULING_DRAIN_SECONDS", table.drain_seconds, drain)?,
-            slice_seconds: setting("AFIELD_SCHEDULING_SLICE_SECONDS", table.slice_seconds, 0)?,
-            reserve_bytes: choose(
-                ("", None),
-                (reserve, size(environment, reserve)?),
-                with_line(source, table.reserve_bytes),
-                0,
-            ),
-            compute_at_home: choose(
-                ("", None),
-                (compute, boolean(environment, compute)?),
-                // A login machine shares its configuration with the machines on which batch scripts run.
-                with_line(source, table.compute_at_home).filter(|_| environment("SLURMD_NODENAME").is_none()),
-                true,
-            ),
+            drain_seconds: from.get(
+                "AFIELD_SCHEDULING_DRAIN_SECONDS",
+                number,
+                table.drain_seconds,
+                drain,
+            )?,
+            slice_seconds: from.get("AFIELD_SCHEDULING_SLICE_SECONDS", number, table.slice_seconds, 0)?,
+            reserve_bytes: from.get("AFIELD_SCHEDULING_RESERVE_BYTES", size, table.reserve_bytes, 0)?,
+            compute_at_home: from.get("AFIELD_SCHEDULING_COMPUTE_AT_HOME", boolean, computes, true)?,
         })
-    }
-}
-
-impl fmt::Display for Scheduling {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n[scheduling]")?;
-        for (key, setting) in [
-            ("drain_seconds", &self.drain_seconds),
-            ("slice_seconds", &self.slice_seconds),
-            ("reserve_bytes", &self.reserve_bytes),
-        ] {
-            line(f, key, &setting.value.to_string(), &setting.source)?;
-        }
-        let compute = &self.compute_at_home;
-        line(f, "compute_at_home", &compute.value.to_string(), &compute.source)
     }
 }

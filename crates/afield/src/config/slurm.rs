@@ -8,7 +8,22 @@ use std::collections::BTreeMap;
 use super::access::NodeAccess;
 use super::environment::{number, text};
 use super::{ConfigError, Environment, Setting, Source, hosts};
-use crate::cli::nodes::Step;
+
+// The arguments of `afield node step`.
+#[derive(Debug, clap::Args)]
+pub struct Step {
+    /// Id of the job, or of its component that has the machine
+    #[arg(long, value_name = "ID")]
+    pub job: String,
+    /// Index of that component in a heterogeneous job
+    #[arg(long, value_name = "N")]
+    pub group: Option<u64>,
+    /// CPUs that the job has on the machine
+    #[arg(long, value_name = "N")]
+    pub cpus: u32,
+    /// The machine's name in Slurm
+    pub machine: String,
+}
 
 const NODE_LIST: &str = "SLURM_JOB_NODELIST";
 const CPU_LIST: &str = "SLURM_JOB_CPUS_PER_NODE";

@@ -1,6 +1,8 @@
 use afield_dial::trust::TrustedNode;
 use afield_link::secure::Fingerprint;
 
+use afield_proto::place::Place;
+
 use super::*;
 
 struct Temporary(tempfile::TempPath);

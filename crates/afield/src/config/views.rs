@@ -12,7 +12,7 @@ use afield_proto::place::{NamedNode, Place};
 use afield_view::Rules;
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, Options, Settings};
+use super::{ConfigError, Options, Settings, absolute};
 
 /// A path in the configuration file. It is absolute, or starts with `~` for the home directory.
 #[derive(Debug, Clone, Deserialize, Serialize)]
@@ -33,7 +33,7 @@ impl TryFrom<PathBuf> for ConfiguredPath {
 
 /// The `[layers]` table of the configuration file, with isolation settings such as paths to hide. The
 /// settings apply to every job, in addition to the options of `afield run`.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Default, Clone, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Layers {
     pub read_only: Vec<ConfiguredPath>,
@@ -52,7 +52,7 @@ pub struct Layers {
 
 /// The permissions of a node with `restrict = true`, from its `[node.NAME]` table. They apply in addition to
 /// the built-in defaults.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub struct NodeRights {
     pub read: Vec<ConfiguredPath>,
     pub write: Vec<ConfiguredPath>,
@@ -83,11 +83,18 @@ fn is_same_node(one: &Place, other: &Place) -> bool {
     }
 }
 
-fn absolute(path: &Path) -> PathBuf {
-    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
-}
-
 impl Settings {
+    /// Loads the settings of a command. If any node is restricted, also sets `AFIELD_CONFIG` to the file's path: the agent
+    /// must read the restrictions from this file, but may have been started with a different one.
+    pub fn of_command(options: &Options) -> Result<Self, ConfigError> {
+        let mut settings = Self::load(options)?;
+        if (options.config.is_some() || settings.file.0.is_relative()) && !settings.restricted.is_empty() {
+            settings.file.0 = absolute(&settings.file.0);
+            crate::sys::process::set_variable("AFIELD_CONFIG", &settings.file.0);
+        }
+        Ok(settings)
+    }
+
     /// Loads the configuration as seen by a process with the given `environment` (`NAME=value` entries).
     /// `agent` holds the command-line options of the agent; only their runtime directory is used.
     pub fn of_environment(environment: &[Vec<u8>], agent: &Options) -> Result<Self, ConfigError> {

@@ -71,7 +71,7 @@ mod tests {
     }
 
     /// The lines that may have the prefix, by a part of their text.
-    const EXCEPTIONS: [&str; 6] = [
+    const EXCEPTIONS: [&str; 5] = [
         "const PREFIX",
         // The panic hook must take no lock.
         "afield: internal error",
@@ -79,8 +79,6 @@ mod tests {
         "trim_start_matches(",
         ".replace(\"afield: \", \"\")",
         "c\"afield: ",
-        // A fixed text, before a job can have made the terminal raw.
-        "afield: --spread has no node",
     ];
 
     /// Adds the lines in or below `path` that print a notice by themselves, and returns the number of files read.

@@ -1,0 +1,50 @@
+//! `afield node remove`.
+
+use afield_dial::trust::{self, TrustedNodes};
+
+use super::save::unknown;
+use crate::command::storage::cache;
+use crate::config::{Settings, Source, edit};
+use crate::contact::disconnect;
+use crate::failure::Failure;
+use crate::output::output;
+
+pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failure> {
+    let is_trusted = TrustedNodes::load(&settings.trusted_nodes())?
+        .named(name)
+        .is_some();
+    if !is_trusted && !settings.nodes.contains_key(name) {
+        return Err(unknown(name));
+    }
+    let was_default = settings.on.value == name && matches!(settings.on.source, Source::File(_));
+    // A configured node without a trusted key has no session.
+    let places = settings.places(&[name.to_owned()]).unwrap_or_default();
+    if purges {
+        cache::purge(settings, &places).map_err(|failure| {
+            Failure::internal(format!(
+                "{failure}; the node stays saved, unless you omit --purge"
+            ))
+        })?;
+    }
+
+    // The key goes first, because the table may hold a restriction.
+    if is_trusted && trust::remove(&settings.trusted_nodes(), name)? {
+        output(&format!(
+            "removed node {name} from {}\n",
+            settings.trusted_nodes().display()
+        ))?;
+    }
+    if settings.file.0.is_file() && edit::remove_node(&settings.file.0, name, true)? {
+        output(&format!(
+            "removed node {name} from {}\n",
+            settings.file.0.display()
+        ))?;
+    }
+    if was_default {
+        output("jobs without `--on` now run on the embedded node\n")?;
+    }
+    if disconnect(settings, &places)? {
+        output("its running jobs continue (see `afield ps`)\n")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! The commands that report on jobs.
+
+pub mod explain;
+pub mod links;
+pub mod log;
+pub mod programs;
+pub mod ps;
+pub mod shortcuts;
+pub mod syscalls;
+pub mod top;

@@ -1,0 +1,106 @@
+//! The `afield init` command.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+
+use afield_text::printable;
+
+use crate::cli::Init;
+use crate::config::Settings;
+use crate::failure::{Failure, about};
+use crate::output::output;
+use crate::project::{Approval, NAME, ProjectFile, proposal};
+
+pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
+    let directory = std::env::current_dir().map_err(about("working directory"))?;
+    let file = match ProjectFile::find(&directory)? {
+        Some(file) => file,
+        None if choice.revoke => ProjectFile::removed(&directory, settings)?.ok_or_else(|| {
+            Failure::internal(format!(
+                "this directory has no {NAME} that applies: run this in the project, or in its main checkout"
+            ))
+        })?,
+        None => match offer_copy(&directory, choice)? {
+            Some(copy) => write(copy)?,
+            None => create(directory)?,
+        },
+    };
+    let name = file.name();
+    if choice.revoke {
+        file.set_approved(false, settings)?;
+        let others = match file.roots().len() {
+            1 => "",
+            _ => ", nor does that of any other worktree of the repository",
+        };
+        return output(&format!("{name} no longer applies{others}\n"));
+    }
+
+    let project = file.parse()?;
+    show(&file)?;
+    for warning in project.warnings() {
+        afield_proto::print_notice(format!("{name}: {warning}"));
+    }
+
+    if file.approval(settings)? == Approval::Valid
+        || choice.approve
+        || asks(&format!("Apply {name} to your jobs in this project?"))? == Some(true)
+    {
+        file.set_approved(true, settings)?;
+        output(&format!(
+            "{name} is approved; to run a job without it, use `afield run --no-project`\n"
+        ))
+    } else {
+        output(&format!(
+            "{name} does not apply yet, so your jobs ignore it. Edit it if you like; `afield init --approve` turns it on.\n"
+        ))
+    }
+}
+
+fn show(file: &ProjectFile) -> Result<(), Failure> {
+    for line in file.text().lines() {
+        output(&format!("    {}\n", printable(&line.replace('\t', " "))))?;
+    }
+    Ok(())
+}
+
+/// In a linked worktree, returns a copy of the main checkout's file, unless the user declines it.
+fn offer_copy(directory: &Path, choice: &Init) -> Result<Option<ProjectFile>, Failure> {
+    let Some((main, root)) = ProjectFile::of_main_checkout(directory)? else {
+        return Ok(None);
+    };
+
+    output(&format!(
+        "this worktree has no {NAME}, but the main checkout has {}\n",
+        main.name()
+    ))?;
+    let is_declined = !choice.approve && asks("Copy it to this worktree?")? == Some(false);
+    Ok((!is_declined).then_some(ProjectFile { root, ..main }))
+}
+
+fn create(root: PathBuf) -> Result<ProjectFile, Failure> {
+    write(ProjectFile {
+        bytes: proposal::propose(&root)?.into(),
+        root,
+    })
+}
+
+fn write(file: ProjectFile) -> Result<ProjectFile, Failure> {
+    let written = File::create_new(file.path()).and_then(|mut new| new.write_all(&file.bytes));
+    written.map_err(about(&file.name()))?;
+
+    output(&format!("wrote {}\n", file.name()))?;
+    Ok(file)
+}
+
+/// Returns whether the user agrees, or `None` without a terminal.
+fn asks(question: &str) -> Result<Option<bool>, Failure> {
+    if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
+        return Ok(None);
+    }
+
+    let mut answer = String::new();
+    output(&format!("{question} (yes/no) "))?;
+    io::stdin().read_line(&mut answer).map_err(about("terminal"))?;
+    Ok(Some(matches!(&*answer.trim().to_ascii_lowercase(), "yes" | "y")))
+}

@@ -1,0 +1,113 @@
+//! `afield setup --jupyter`: installs a Jupyter kernel that computes on a node.
+//!
+//! The kernel is an ordinary job. Jupyter reaches its sockets and interrupts its process group at home.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::{Map, Value, json};
+
+use super::install;
+use crate::config::{Settings, hosts};
+use crate::failure::{Failure, error_text};
+use crate::output::output;
+
+/// Prints the interpreter's own path, which keeps a virtual environment and bypasses a version manager's shim, and the
+/// specification that ipykernel would install. Front ends offer features such as the debugger only if that declares them.
+const PROBE: &str = "import ipykernel.kernelspec as spec, json, sys; \
+                     print(json.dumps([sys.executable, spec.get_kernel_dict()]))";
+
+/// Installs a kernel for `node` that runs the interpreter `python`.
+pub fn install(
+    node: &str,
+    python: &Path,
+    prefix: Option<PathBuf>,
+    settings: &Settings,
+) -> Result<u8, Failure> {
+    if node != "any" {
+        for name in hosts::expand(node)? {
+            settings.target_among(&name, &mut None)?;
+        }
+    }
+
+    let plain = |letter: char| {
+        if letter.is_ascii_alphanumeric() || "._".contains(letter) {
+            letter
+        } else {
+            '-'
+        }
+    };
+    let name = format!(
+        "afield-{}",
+        node.to_lowercase().chars().map(plain).collect::<String>()
+    );
+
+    let (python, standard) = probe(python)?;
+    let mut specification = Value::Object(standard);
+    specification["argv"] = json!(arguments(node, &python, settings)?);
+    specification["display_name"] = json!(format!("Python 3 on {node}"));
+    specification["interrupt_mode"] = json!("signal");
+
+    let path = data_directory(prefix)?
+        .join("kernels")
+        .join(&name)
+        .join("kernel.json");
+    install::write(&path, format!("{specification:#}\n").as_bytes())?;
+    output(&format!(
+        "{}\nIn Jupyter, choose the kernel \"Python 3 on {node}\". `jupyter kernelspec remove {name}` removes it.\n",
+        path.display()
+    ))?;
+    Ok(0)
+}
+
+fn probe(python: &Path) -> Result<(String, Map<String, Value>), Failure> {
+    let shown = python.display();
+    let probe = Command::new(python)
+        .args(["-c", PROBE])
+        .stdin(Stdio::null())
+        .output();
+    let probe = probe.map_err(|error| {
+        Failure::internal(format!(
+            "{shown}: {}; name an interpreter with --python",
+            error_text(&error)
+        ))
+    })?;
+
+    let printed = String::from_utf8(probe.stdout).unwrap_or_default();
+    match serde_json::from_str::<(String, _)>(printed.lines().last().unwrap_or_default()) {
+        Ok(found) if probe.status.success() && found.0.starts_with('/') => Ok(found),
+        _ => Err(Failure::internal(format!(
+            "{shown} cannot import ipykernel: run `{shown} -m pip install ipykernel`, or name another interpreter \
+             with --python"
+        ))),
+    }
+}
+
+/// Returns the kernel's command line. With `--stay`, a kernel that waits for its user does not come home.
+fn arguments(node: &str, python: &str, settings: &Settings) -> Result<Vec<String>, Failure> {
+    let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
+    let mut words = vec![program.into_os_string()];
+    words.extend(settings.options.path_arguments());
+    words.extend(["run", "--stay", "--no-project", "--on", node, "--", python].map(OsString::from));
+    // The debugger misses breakpoints in frozen modules.
+    words.push("-Xfrozen_modules=off".into());
+    words.extend(["-m", "ipykernel_launcher", "-f", "{connection_file}"].map(OsString::from));
+
+    let text = |word: OsString| {
+        word.into_string().map_err(|path| {
+            Failure::internal(format!("{path:?} is not UTF-8, which Jupyter needs: rename it"))
+        })
+    };
+    words.into_iter().map(text).collect()
+}
+
+/// Returns the directory in which Jupyter looks for this user's data, or the one below `prefix`.
+fn data_directory(prefix: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    let configured = std::env::var_os("JUPYTER_DATA_DIR").filter(|path| !path.is_empty());
+    match (prefix, configured) {
+        (Some(prefix), _) => Ok(crate::config::absolute(prefix).join("share/jupyter")),
+        (None, Some(path)) => Ok(path.into()),
+        (None, None) => Ok(install::user_directory("XDG_DATA_HOME", ".local/share")?.join("jupyter")),
+    }
+}

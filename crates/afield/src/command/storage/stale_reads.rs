@@ -1,0 +1,23 @@
+//! Shows and dismisses the files whose former contents a job has read during an outage.
+
+use afield_text::printable;
+use afield_undelivered::stale_reads::StaleReads;
+
+use crate::config::Settings;
+use crate::failure::{Failure, about};
+use crate::output::output;
+
+/// Implements `afield recover --stale`, or `--dismiss` if it `dismisses`.
+pub fn run(settings: &Settings, dismisses: bool) -> Result<u8, Failure> {
+    let list = StaleReads::new(&settings.store());
+    let failed = about(list.path().display());
+    if dismisses {
+        return list.dismiss().map(|()| 0).map_err(failed);
+    }
+
+    let files = list.files().map_err(failed)?;
+    output(&String::from_iter(
+        files.iter().map(|file| printable(&file.to_string_lossy()) + "\n"),
+    ))
+    .map(|()| 0)
+}

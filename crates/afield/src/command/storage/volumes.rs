@@ -1,0 +1,234 @@
+//! `afield node volumes`, and the question about volumes in `afield node remove --purge`.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use afield_link::resources::{Volume, VolumeRequest};
+use afield_proto::client;
+use afield_proto::place::NamedNode;
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::{bytes, json_document};
+use afield_text::printable;
+use afield_view::volumes::{is_abandoned, is_orphaned, project_of};
+use serde_json::json;
+
+use super::volume_copy;
+use crate::cli::nodes::NodeVolumes;
+use crate::config::node_directories::target_of;
+use crate::config::{Settings, Target, hosts};
+use crate::contact::{self, Agent};
+use crate::failure::{Failure, error_text};
+use crate::output::{align, confirm, output};
+
+/// A connected node.
+struct Node<'a> {
+    runtime: RuntimeDir,
+    node: &'a NamedNode,
+}
+
+impl<'a> Node<'a> {
+    fn connect(settings: &Settings, node: &'a NamedNode) -> Result<Self, Failure> {
+        let failed =
+            |why| Failure::internal(format!("cannot reach the volumes of node {}: {why}", node.name));
+        Agent::of(settings).reach(node, failed)?;
+
+        let runtime = settings.runtime();
+        Ok(Self { runtime, node })
+    }
+
+    fn list(&self) -> Result<Vec<Volume>, Failure> {
+        let failed = |why| {
+            Failure::internal(format!(
+                "cannot list the volumes of node {}: {why}",
+                self.node.name
+            ))
+        };
+        let mut volumes = client::volumes(&self.runtime, self.node, VolumeRequest::List).map_err(failed)?;
+        volumes.sort();
+        Ok(volumes)
+    }
+
+    /// Returns the path under which a volume is listed, which may have gained a symbolic link since.
+    fn listed(&self, given: &Path) -> Result<PathBuf, Failure> {
+        let (literal, resolved) = (crate::config::absolute(given), target_of(given));
+        let is_listed = literal != resolved && self.list()?.iter().any(|volume| volume.target == literal);
+        Ok(if is_listed { literal } else { resolved })
+    }
+
+    fn adopt(&self, target: &Path, former: Option<&Path>) -> Result<(), Failure> {
+        let what = format!("volume {} on node {}", shown(target.as_ref()), self.node.name);
+        let failed = |why: String| Failure::internal(format!("cannot adopt {what}: {why}"));
+        let request = VolumeRequest::Adopt {
+            target: target.into(),
+            project: project_of(target).map_err(|error| failed(error_text(&error)))?,
+            former: former.map(|path| self.listed(path)).transpose()?.map(Into::into),
+        };
+
+        client::volumes(&self.runtime, self.node, request).map_err(|why| failed(why.to_string()))?;
+        output(&format!("adopted {what}\n"))
+    }
+
+    fn remove(&self, target: &OsStr) -> Result<(), Failure> {
+        let what = format!("volume {} from node {}", shown(target), self.node.name);
+        let removed = client::volumes(&self.runtime, self.node, VolumeRequest::Remove(target.into()))
+            .map_err(|why| Failure::internal(format!("cannot remove {what}: {why}")))?;
+        output(&format!(
+            "removed {what} ({})\n",
+            bytes(removed.first().map_or(0, |volume| volume.bytes))
+        ))
+    }
+
+    /// Removes the volumes whose project is gone, if the user agrees.
+    fn prune(&self, is_agreed: bool) -> Result<(), Failure> {
+        let name = &self.node.name;
+        let mut volumes = self.list()?;
+        volumes.retain(is_abandoned);
+        if volumes.is_empty() {
+            return output(&format!(
+                "nothing to delete: no volume on node {name} belongs to a project that has been removed or moved\n"
+            ));
+        }
+
+        let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
+        output(&format!("{}{} in all\n", table(&volumes), bytes(total)))?;
+        let question = format!(
+            "These projects are no longer at their paths on this machine. They may still exist on a disk that is not\n\
+             mounted, or on another machine to which you have copied afield's configuration.\n\
+             Delete these volumes from node {name}?"
+        );
+        let answer = if is_agreed {
+            Some(true)
+        } else {
+            confirm(&question)?
+        };
+        match answer {
+            // The project may have returned while the question was open.
+            Some(true) => volumes
+                .iter()
+                .filter(|volume| is_abandoned(volume))
+                .try_for_each(|volume| self.remove(&volume.target)),
+            Some(false) => output("nothing was deleted\n"),
+            None => Err(Failure::internal(
+                "nothing was deleted, because there is no terminal to ask on: check this list, and add --yes",
+            )),
+        }
+    }
+}
+
+pub fn volumes(choice: &NodeVolumes, settings: &Settings) -> Result<u8, Failure> {
+    let is_range = hosts::is_range(&choice.name);
+    if is_range && !choice.copy.is_empty() {
+        return Err(Failure::internal(
+            "--copy applies to one node, since the copies would replace each other: name it without a range",
+        ));
+    }
+
+    let mut objects = Vec::new();
+    let code = contact::for_each(&choice.name, |name| {
+        of_node(name, choice, settings, |volumes| match volumes {
+            _ if choice.json => {
+                objects.extend(volumes.iter().map(|volume| object(name, volume)));
+                Ok(())
+            }
+            [] => output(&format!("no volumes on node {name}\n")),
+            _ if is_range => output(&format!("node {name}:\n{}", table(volumes))),
+            _ => output(&table(volumes)),
+        })
+    })?;
+    if choice.json && (code == 0 || is_range) {
+        output(&json_document(serde_json::Value::from(objects)))?;
+    }
+    Ok(code)
+}
+
+/// Performs the action of `choice` on one node. Without an action, calls `list`.
+fn of_node(
+    name: &str,
+    choice: &NodeVolumes,
+    settings: &Settings,
+    list: impl FnOnce(&[Volume]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let node = match settings.target_among(name, &mut None)? {
+        Target::Node(place) => NamedNode {
+            place,
+            name: name.to_owned(),
+        },
+        Target::Home => NamedNode::embedded(),
+        Target::Any(..) => {
+            return Err(Failure::internal(format!(
+                "`{name}` is several nodes: name one, such as {name}.1"
+            )));
+        }
+    };
+    let node = Node::connect(settings, &node)?;
+
+    if !choice.remove.is_empty() {
+        return choice
+            .remove
+            .iter()
+            .try_for_each(|given| node.remove(node.listed(given)?.as_os_str()));
+    }
+    if choice.prune {
+        return node.prune(choice.yes);
+    }
+    if let Some(given) = &choice.adopt {
+        return node.adopt(&target_of(given), choice.from.as_deref());
+    }
+
+    let volumes = node.list()?;
+    if !choice.copy.is_empty() {
+        return volume_copy::copy(choice, &volumes, node.node, settings);
+    }
+    list(&volumes)
+}
+
+/// Removes all of this home's volumes from a node if the user agrees, and otherwise fails.
+pub fn purge(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {
+    let (name, node) = (&node.name, Node::connect(settings, node)?);
+    let volumes = node.list()?;
+    if volumes.is_empty() {
+        return Ok(());
+    }
+
+    match confirm(&format!(
+        "{}Delete these volumes from node {name}?",
+        table(&volumes)
+    ))? {
+        Some(true) => volumes.iter().try_for_each(|volume| node.remove(&volume.target)),
+        _ => Err(Failure::internal(format!(
+            "node {name} has volumes with your data: see `afield node volumes {name}`, and delete them with its --remove"
+        ))),
+    }
+}
+
+fn shown(path: &OsStr) -> String {
+    printable(&path.to_string_lossy())
+}
+
+fn object(node: &str, volume: &Volume) -> serde_json::Value {
+    json!({
+        "node": node,
+        "path": volume.target.to_string_lossy(),
+        "node_path": volume.source.to_string_lossy(),
+        "bytes": volume.bytes,
+        "error": volume.problem,
+        "orphaned": is_orphaned(volume),
+    })
+}
+
+fn table(volumes: &[Volume]) -> String {
+    let mut rows = vec![["SIZE", "VOLUME"].map(str::to_owned)];
+    for volume in volumes {
+        let problem = volume
+            .problem
+            .as_deref()
+            .or(is_abandoned(volume).then_some("its project has been removed or moved"))
+            .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
+            .map(|why| format!(" ({})", printable(why)));
+        rows.push([
+            bytes(volume.bytes),
+            shown(&volume.target) + &problem.unwrap_or_default(),
+        ]);
+    }
+    align(&rows, 0)
+}

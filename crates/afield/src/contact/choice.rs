@@ -1,0 +1,92 @@
+//! Chooses among nodes by their load.
+
+use std::time::Duration;
+
+use afield_link::control::{Availability, Load};
+use afield_proto::client;
+use afield_proto::place::{NamedNode, Place};
+use afield_proto::runtime::RuntimeDir;
+use afield_text::printable;
+
+use super::{Agent, OPTIONAL_TIME_MAX};
+use crate::config::Settings;
+use crate::failure::Failure;
+
+/// Maximum time to wait for the nodes' load reports.
+const ASK_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Replaces `any` or a range in the setting `on` by the saved node with the most free computing power.
+pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
+    if !settings.is_choice() {
+        return Ok(settings);
+    }
+
+    let subject = match settings.is_any() {
+        true => "saved node".to_owned(),
+        false => format!("node of {}", printable(&settings.on.value)),
+    };
+
+    // Asking a node that a command provides would allocate it, so it is the last resort.
+    let (provided, saved): (Vec<_>, Vec<_>) = settings
+        .any_places()?
+        .into_iter()
+        .partition(|node| matches!(node.place, Place::Shell(_)));
+    let states = client::nodes(&Agent::of(&settings).start()?, saved.clone(), OPTIONAL_TIME_MAX)?;
+
+    let usable = states
+        .iter()
+        .zip(&saved)
+        .filter_map(|(state, node)| match &state.load {
+            Ok(load) if load.openness != Availability::Draining => Some((load, node)),
+            _ => None,
+        });
+    let is_open = |load: &Load| load.openness == Availability::Open;
+    // On a full node, a job still gets a share of a CPU.
+    let power = |load: &Load| {
+        let share = f64::from(load.cpus) / (load.busy + f64::from(load.guests) + 1.0);
+        load.speed * free_cpus(load).max(share.min(1.0))
+    };
+    let best = usable.max_by(|(one, _), (other, _)| {
+        is_open(one)
+            .cmp(&is_open(other))
+            .then(power(one).total_cmp(&power(other)))
+    });
+
+    let NamedNode { name, .. } = best.map(|(_, node)| node).or(provided.first()).ok_or_else(|| {
+        Failure::internal(format!(
+            "no {subject} takes jobs now (see `afield nodes`); `--on home` uses this machine"
+        ))
+    })?;
+    Ok(settings.on_node(name))
+}
+
+/// Returns the nodes in `candidates` that accept jobs, most free CPUs first. The agent must be running.
+///
+/// Nodes launched by a command such as `srun` are omitted, since querying their load would launch them.
+/// However, if the job's previous node `last` is such a node, it is appended without a query.
+pub fn rank(runtime: &RuntimeDir, last: Option<&Place>, candidates: &[NamedNode]) -> Vec<NamedNode> {
+    // Asking a node that a command provides would allocate it.
+    let (provided, nodes): (Vec<_>, Vec<_>) = candidates
+        .iter()
+        .cloned()
+        .partition(|node| matches!(node.place, Place::Shell(_)));
+    let states = client::nodes(runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
+    let mut ranked: Vec<_> = std::iter::zip(nodes, states)
+        .filter_map(|(node, state)| {
+            let load = state
+                .load
+                .ok()
+                .filter(|load| load.openness != Availability::Draining)?;
+            Some((f64::from(load.cpus) - load.busy, node))
+        })
+        .collect();
+    ranked.sort_by(|(one, _), (other, _)| other.total_cmp(one));
+    let again = provided.into_iter().filter(|node| Some(&node.place) == last);
+    ranked.into_iter().map(|(_, node)| node).chain(again).collect()
+}
+
+/// Returns the number of a node's CPUs used neither by other processes nor by this home's guests. Each guest
+/// counts as one CPU.
+pub fn free_cpus(load: &Load) -> f64 {
+    (f64::from(load.cpus) - load.busy - f64::from(load.guests)).max(0.0)
+}

@@ -1,0 +1,75 @@
+//! Turns `--contain` and its ports into a job's settings.
+
+use std::path::PathBuf;
+
+use afield_link::contain::{Containment, Project};
+use afield_link::ports::Ports;
+use afield_view::View;
+
+use crate::cli::ContainArguments;
+use crate::config::ports;
+use crate::failure::Failure;
+
+/// Makes each contained job join the container of this directory, so that the tests of contained jobs can run in a shared one.
+const TEST_PROJECT_VARIABLE: &str = "AFIELD_TEST_PROJECT";
+
+#[derive(Clone)]
+pub struct Container {
+    /// The directory of the project whose container the job joins.
+    pub project: Option<PathBuf>,
+    pub ports: Ports,
+}
+
+impl Container {
+    /// Returns the job's container, if it has one. That `of_project` includes the ports of the `arguments`.
+    pub fn of(arguments: &ContainArguments, of_project: Option<Self>) -> Result<Option<Self>, Failure> {
+        let given = Self {
+            project: None,
+            ports: arguments.ports(),
+        };
+        let Some(container) = of_project.or(arguments.contain.then_some(given)) else {
+            return match *arguments == ContainArguments::default() {
+                true => Ok(None),
+                false => Err(Failure::internal(
+                    "--publish and --home-port need --contain: without it, a job already shares localhost with this machine",
+                )),
+            };
+        };
+
+        ports::check(&container.ports.published, &container.ports.at_home).map_err(|conflict| {
+            Failure::internal(format!(
+                "{conflict}: name it only once in --publish and --home-port"
+            ))
+        })?;
+        Ok(Some(container))
+    }
+
+    /// Returns the settings for the node. The job's private `/tmp` is then the node's, and no layer of its `view`.
+    pub fn containment(&self, view: &mut View, description: Vec<u8>) -> Containment {
+        let private_tmp = view.private_tmp.take().map(|mut private| {
+            let directories = view.resources.directories.iter();
+            let above =
+                directories.filter_map(|it| it.target().strip_prefix(&private.directory).ok()?.iter().next());
+            private.shared.extend(above.map(ToOwned::to_owned));
+            private.shared.into_iter().collect()
+        });
+        view.exclusive
+            .take_if(|_| view.audit.is_none() && view.devices.is_empty());
+
+        // A daemon would resolve the paths of a job with its own `/tmp` in another one.
+        let directory = self.project.clone().map(Into::into);
+        let directory = directory.or_else(|| std::env::var_os(TEST_PROJECT_VARIABLE));
+        let project = directory
+            .filter(|_| private_tmp.is_none())
+            .map(|directory| Project { directory, digest: 0 });
+
+        Containment {
+            project,
+            ports: self.ports.clone(),
+            private_tmp,
+            has_secrets: !view.encrypt.is_empty(),
+            description,
+            ..Containment::default()
+        }
+    }
+}

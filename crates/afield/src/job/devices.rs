@@ -1,0 +1,146 @@
+//! Chooses a node for a job that asks for devices.
+
+use std::ffi::OsString;
+use std::time::{Duration, Instant};
+
+use afield_link::control::Availability;
+use afield_link::devices::{DeviceRequest, Vendor};
+use afield_linux::Timer;
+use afield_proto::client;
+use afield_proto::place::{NamedNode, Place};
+use afield_proto::runtime::RuntimeDir;
+
+use super::queue::{self, Assignment, unavailable};
+use crate::config::{Settings, Target};
+use crate::contact::Agent;
+use crate::failure::Failure;
+
+/// Timeouts of the two attempts to find a node with the requested devices. The second attempt is made if no
+/// node has offered the devices, or if a node that has not yet replied may have a better GPU. A reply can be
+/// slow because the first ssh login copies afield to the node.
+const FIRST_ASK_TIME: Timer = Timer::new(
+    "device-queries",
+    Duration::from_secs(3),
+    Duration::from_millis(500),
+);
+const SECOND_ASK_TIME: Duration = Duration::from_secs(30);
+
+/// Chooses a node for a job that needs devices. If `priority` is set, first waits in the job queue for
+/// exclusive use of the devices.
+pub fn place(
+    command: &[OsString],
+    priority: Option<i32>,
+    settings: &Settings,
+    request: DeviceRequest,
+) -> Result<Assignment, Failure> {
+    // Asking a node that a launch command provides would allocate it.
+    let is_provided = |node: &NamedNode| matches!(node.place, Place::Shell(_));
+
+    // Like a default node, the first of a choice is only the first candidate.
+    let choice = settings.is_choice().then(|| settings.any_places()).transpose()?;
+    let first = choice.iter().flatten().min_by_key(|node| is_provided(node));
+    let name = first.map_or(&settings.on.value, |node| &node.name);
+    let (target, name) = match settings.target_of(name)? {
+        Target::Home => (Target::Node(Place::Embedded), "embedded".to_owned()),
+        target => (target, name.clone()),
+    };
+    let mut candidates = target.clone().places(&name);
+
+    // A launcher does the queueing. A session for our queue's queries would hold the job's allocation.
+    let is_launched = candidates.iter().any(is_provided);
+    let mut known = match choice {
+        _ if is_launched => Vec::new(),
+        Some(choice) => choice,
+        None if settings.on.is_explicit() => Vec::new(),
+        None => settings.places(&[])?,
+    };
+    known.retain(|node| !is_provided(node));
+    known.sort_by_key(|node| node.name != name);
+    if is_launched || known.is_empty() && priority.is_none() {
+        let devices = request;
+        return Ok(Assignment {
+            target,
+            name,
+            devices,
+        });
+    }
+
+    if !known.is_empty() {
+        candidates = known;
+    }
+    Agent::of(settings).start()?;
+    choose(command, priority, settings, &candidates, request)
+}
+
+/// Chooses one of `nodes` for a job that needs devices, such as GPUs. If `priority` is set, waits in the job
+/// queue for exclusive use of the devices.
+///
+/// The agent must be running. `nodes` must not include a node that is launched by a command such as `srun`,
+/// because asking for its devices would launch it.
+pub fn choose(
+    command: &[OsString],
+    priority: Option<i32>,
+    settings: &Settings,
+    nodes: &[NamedNode],
+    request: DeviceRequest,
+) -> Result<Assignment, Failure> {
+    let mut candidates = suitable(&settings.runtime(), nodes, &request)?;
+    match priority {
+        Some(priority) => queue::wait(command, priority, settings, candidates, false, request),
+        None => Ok(Assignment::to_node(candidates.swap_remove(0), request)),
+    }
+}
+
+/// Returns the nodes that can provide the devices in `request`, starting with those whose devices are not in
+/// use. Fails if no node can.
+fn suitable(
+    runtime: &RuntimeDir,
+    nodes: &[NamedNode],
+    request: &DeviceRequest,
+) -> Result<Vec<NamedNode>, Failure> {
+    let mut reasons = Vec::new();
+    for time_max in [FIRST_ASK_TIME.get(), SECOND_ASK_TIME] {
+        let began = Instant::now();
+        let states = client::nodes(runtime, nodes.to_vec(), time_max)?;
+        // The agent replies before the deadline unless a node is pending.
+        let may_improve = time_max < SECOND_ASK_TIME && began.elapsed() >= time_max;
+        let mut offers = Vec::new();
+        reasons.clear();
+        for (node, state) in nodes.iter().zip(states) {
+            let offer = state.load.and_then(|load| {
+                if load.openness == Availability::Draining {
+                    return Err("it is shutting down".to_owned());
+                }
+                let inventory = client::devices(runtime, node, &request.names)?;
+                let chosen = inventory.select(request)?;
+                let vendor = chosen
+                    .iter()
+                    .filter_map(|device| device.gpu)
+                    .min()
+                    .filter(|_| request.gpus.is_some());
+                Ok((
+                    vendor,
+                    chosen.iter().map(|device| device.occupancy).max(),
+                    load.openness != Availability::Open,
+                ))
+            });
+            match offer {
+                Ok(rank) => offers.push((rank, node.clone())),
+                Err(why) => reasons.push((node.name.clone(), why)),
+            }
+        }
+        offers.sort_by_key(|(rank, _)| *rank);
+        if let Some(&((best, ..), _)) = offers.first() {
+            if may_improve && best.is_some_and(|vendor| vendor != Vendor::Nvidia) {
+                continue;
+            }
+            // Another vendor's GPU is no substitute for a busy one.
+            return Ok(offers
+                .into_iter()
+                .filter(|((vendor, ..), _)| *vendor == best)
+                .map(|(_, node)| node)
+                .collect());
+        }
+    }
+    Err(unavailable(request, &reasons))
+}

@@ -1,0 +1,343 @@
+//! Finds what an approved `afield.toml` adds to the options of `afield run`.
+//!
+//! The user's options and settings always win. A message names whatever yields, because the job then sees other files.
+//! It is not repeated while the project's jobs leave out the same things.
+//!
+//! | with | left out |
+//! |---|---|
+//! | `--spread`, `--retry`, `--checkpoint-every`, `--encrypt`, `--scratch`, `--audit` | the whole file |
+//! | `--fallback`, if the node is down or home has a build behind a volume | the whole file |
+//! | a node that afield chooses, as for `--on any` | the volumes |
+//! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
+//! | a symbolic link or a file in a path | that path |
+//! | `--no-network`, or a restricted node without `network` | the ports |
+//! | `--publish` or `--home-port` | each entry that has one of their ports, without a message |
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use afield_confine::copies::has_other_files;
+use afield_confine::paths::enters;
+use afield_deputy::run::program;
+use afield_link::copies::Selection;
+use afield_link::ports::PortPair;
+use afield_link::resources::NodeDirectory;
+use afield_proto::print_notice;
+use afield_text::shell_word;
+use afield_view::notice_history::NoticeHistory;
+
+use super::contain::Container;
+use super::facts::{Facts, Found, Whereabouts};
+use super::{resources, view};
+use crate::cli::Run;
+use crate::config::node_directories::target_of;
+use crate::config::ports::Publish;
+use crate::config::{Settings, Source, absolute};
+use crate::failure::Failure;
+use crate::project::{Approval, CACHES, Contain, Project, ProjectFile, copy_patterns, tracked};
+
+/// What a project's file adds to a job. Paths are absolute.
+#[derive(Default)]
+pub struct Additions {
+    /// The project's directory, if its file applies.
+    pub root: Option<PathBuf>,
+    pub private_tmp: bool,
+    pub volumes: Vec<PathBuf>,
+    pub copies: Vec<Selection>,
+    pub own: Vec<PathBuf>,
+    pub container: Option<Container>,
+}
+
+/// What planning has to say to the user.
+#[derive(Default)]
+pub struct Notices {
+    /// These are printed in every job.
+    pub warnings: Vec<String>,
+    /// These are about the project's file, and are printed when they change.
+    pub notes: Vec<String>,
+}
+
+impl Notices {
+    pub fn warn(&mut self, text: impl Display) {
+        self.warnings.push(text.to_string());
+    }
+
+    /// Prints the warnings, and the new notes about `project`, if that is given.
+    pub fn print(self, project: Option<&Found>, settings: &Settings) {
+        self.warnings.iter().for_each(print_notice);
+        if let Some(name) = project.map(|found| found.file.name()) {
+            for text in NoticeHistory::new(&settings.state).news(&name, self.notes) {
+                print_notice(format!("{name}: {text}"));
+            }
+        }
+    }
+}
+
+pub fn additions(
+    run: &Run,
+    settings: &Settings,
+    facts: &Facts,
+    falls_back: bool,
+    notices: &mut Notices,
+) -> Result<Additions, Failure> {
+    let may_leave =
+        run.priority_in_queue().is_some() || settings.spread.value || !run.view.devices.request().is_empty();
+    let is_at_home = settings.on.value == "home" || settings.on.source == Source::Default && !may_leave;
+    let Some(Found { file, whereabouts }) = facts.project.as_ref().filter(|_| !is_at_home) else {
+        return Ok(Additions::default());
+    };
+
+    let why_ignored = match whereabouts {
+        Whereabouts::InProject(Ok(Approval::Valid)) => {
+            let notes = &mut notices.notes;
+            return Merger {
+                run,
+                settings,
+                facts,
+                file,
+                notes,
+            }
+            .merge(falls_back);
+        }
+        Whereabouts::InProject(Err(why)) => return Err(Failure::internal(why)),
+        Whereabouts::InProject(Ok(Approval::Missing)) => "ignored until you approve it with `afield init`",
+        Whereabouts::InProject(Ok(Approval::Outdated)) => {
+            "has changed, and is ignored until you approve it with `afield init`"
+        }
+        Whereabouts::OutsideWorktree => {
+            "ignored, because this worktree needs its own copy of the file: run `afield init` here"
+        }
+        Whereabouts::Removed => {
+            "is missing, so the job runs without the project's container and volumes; restore the file, \
+             or end this warning with `afield init --revoke`"
+        }
+    };
+    // Even a quiet job says why it may see other files than the user expects.
+    notices.warn(format!("{}: {why_ignored}", file.name()));
+    Ok(Additions::default())
+}
+
+struct Merger<'a> {
+    run: &'a Run,
+    settings: &'a Settings,
+    facts: &'a Facts,
+    file: &'a ProjectFile,
+    notes: &'a mut Vec<String>,
+}
+
+impl Merger<'_> {
+    fn merge(&mut self, falls_back: bool) -> Result<Additions, Failure> {
+        if let Some(option) = self.conflict() {
+            self.note(format!(
+                "ignored because of {option}; such a job runs without the project's container and volumes"
+            ));
+            return Ok(Additions::default());
+        }
+        let project = self.file.parse()?;
+        self.notes.extend(project.warnings());
+        if self.yields_to_fallback(&project) || falls_back {
+            return Ok(Additions::default());
+        }
+
+        let (volumes, copies) = self.volumes(&project)?;
+        Ok(Additions {
+            root: Some(self.file.root.clone()),
+            private_tmp: project.private_tmp,
+            volumes,
+            copies,
+            own: project
+                .own
+                .iter()
+                .filter_map(|entry| self.locate(entry.get_ref()))
+                .collect(),
+            container: self.container(&project)?,
+        })
+    }
+
+    fn note(&mut self, text: impl Display) {
+        self.notes.push(text.to_string());
+    }
+
+    /// Returns an option that may take the job to another machine, or that must see all of its files.
+    fn conflict(&self) -> Option<&'static str> {
+        let (run, settings) = (&self.run, &self.settings);
+        let (storage, layers) = (&run.view.storage, &settings.layers);
+        let has_scratch = !storage.scratch.is_empty()
+            || storage.scratch_dir.is_some()
+            || !storage.scratch_writable.is_empty()
+            || !layers.scratch.is_empty();
+
+        let conflicts = [
+            (settings.spread.value, "--spread"),
+            (run.retry.is_some_and(|count| count > 0), "--retry"),
+            (run.periodic.checkpoint_every.is_some(), "--checkpoint-every"),
+            (
+                !storage.encrypt.is_empty() || !layers.encrypt.is_empty(),
+                "--encrypt",
+            ),
+            (has_scratch, "--scratch"),
+            (run.view.audit.is_some() || layers.audit.is_some(), "--audit"),
+        ];
+        conflicts
+            .into_iter()
+            .find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// Returns whether a job with `--fallback` does without the file. cargo's runner is started for what home has built, which a
+    /// volume would hide.
+    fn yields_to_fallback(&mut self, project: &Project) -> bool {
+        let is_built = |entry: &&PathBuf| has_other_files(&self.path_of(entry), &self.settings.state);
+        let volumes = project.volumes.iter().map(toml::Spanned::get_ref);
+        let Some(entry) = volumes.filter(|_| self.settings.fallback.value).find(is_built) else {
+            return false;
+        };
+
+        self.note(format!(
+            "ignored because of --fallback, since home has its own files in `{}`; the job still runs \
+             on the node, and sees those files instead of the volume",
+            entry.display()
+        ));
+        true
+    }
+
+    fn path_of(&self, entry: &Path) -> PathBuf {
+        match entry.strip_prefix(CACHES) {
+            Ok(inner) => target_of(CACHES.as_ref()).join(inner),
+            Err(_) => self.file.root.join(entry),
+        }
+    }
+
+    /// Returns the absolute path of an entry. The approval does not cover symbolic links, which a `git pull` can add.
+    fn locate(&mut self, entry: &Path) -> Option<PathBuf> {
+        let path = self.path_of(entry);
+        let target = target_of(&path);
+        if target != path || !may_be_directory(&path) {
+            self.note(format!(
+                "`{}` is left out: its path has a symbolic link, or it is not a directory",
+                entry.display()
+            ));
+            return None;
+        }
+        Some(target)
+    }
+
+    fn volumes(&mut self, project: &Project) -> Result<(Vec<PathBuf>, Vec<Selection>), Failure> {
+        let (settings, given) = (self.settings, &self.run.view);
+        if project.volumes.is_empty() {
+            return Ok(Default::default());
+        }
+        if resources::is_node_open(true, self.run, settings)? {
+            self.note(
+                "the volumes are left out: each node has its own, and afield chooses the node for \
+                this job; to use them, name a node with `--on`",
+            );
+            return Ok(Default::default());
+        }
+
+        let mut view = view::rules_only(given, settings, &self.facts.directory)?;
+        view.resources =
+            resources::requested(&given.resources, settings.saved_directories(&settings.on.value))?;
+        let (mut added, mut copies) = (Vec::new(), Vec::new());
+        for entry in &project.volumes {
+            let Some(target) = self.locate(entry.get_ref()) else {
+                continue;
+            };
+            copies.extend(copy_patterns::selection(project, entry.get_ref(), &target));
+            let volume = NodeDirectory {
+                target: target.clone().into(),
+                source: None,
+                is_writable: true,
+            };
+
+            if let Some(why) = resources::obstacle(&volume, &view) {
+                self.note(format!(
+                    "volume `{}` is left out, because it {why}",
+                    entry.get_ref().display()
+                ));
+            } else if !view.resources.directories.contains(&volume) {
+                self.check_program(&target)?;
+                added.push(target);
+            }
+        }
+
+        self.notes.extend(tracked::check(self.file, &added)?);
+        Ok((added, copies))
+    }
+
+    /// Fails if home has the job's program in `volume`. The job would run an older build instead, or find none.
+    fn check_program(&self, volume: &Path) -> Result<(), Failure> {
+        let search = self.facts.search_path.as_deref().map(OsStrExt::as_bytes);
+        let found = self
+            .run
+            .command
+            .first()
+            .map(|name| program::find(name.as_bytes(), search));
+        let Some(Ok(path)) = found else {
+            return Ok(());
+        };
+
+        let path = absolute(std::ffi::OsString::from_vec(path));
+        if !enters(&path, true, |step| step.starts_with(volume)) {
+            return Ok(());
+        }
+        Err(Failure::internal(format!(
+            "{} is hidden by a volume of {}: add --no-project to run home's program, or `--node-volume {}` to run the node's",
+            path.display(),
+            self.file.name(),
+            shell_word(volume)
+        )))
+    }
+
+    fn container(&mut self, project: &Project) -> Result<Option<Container>, Failure> {
+        let given = self.run.contain.ports();
+        let mut ports = given.clone();
+        let has_ports = !project.published().is_empty() || !project.home_ports.is_empty();
+        if has_ports && !self.has_network()? {
+            self.note("the ports are left out: the job may not use home's network");
+        } else {
+            let is_free = |pair: &PortPair| {
+                !given
+                    .published
+                    .iter()
+                    .chain(&given.at_home)
+                    .any(|it| it.overlaps(*pair))
+            };
+            let published = Publish::ports(project.published()).into_iter().filter(is_free);
+            let at_home = project
+                .home_ports
+                .iter()
+                .map(|entry| entry.get_ref().0)
+                .filter(is_free);
+            ports.on_demand = Vec::from_iter(BTreeSet::from_iter(published));
+            ports.at_home = Vec::from_iter(BTreeSet::from_iter(at_home.chain(ports.at_home)));
+            ports.is_automatic |= project.published().contains(&Publish::Auto);
+        }
+
+        Ok((project.contain != Contain::No).then(|| Container {
+            project: (project.contain == Contain::Project).then(|| self.file.root.clone()),
+            ports,
+        }))
+    }
+
+    /// Returns whether the job may use home's network, on whichever node it starts.
+    fn has_network(&self) -> Result<bool, Failure> {
+        let settings = &self.settings;
+        let nodes = match settings.is_choice() || settings.on.source == Source::Default {
+            true => settings.spread_nodes()?,
+            false => settings.target()?.places(&settings.on.value),
+        };
+        let is_granted = nodes
+            .iter()
+            .filter_map(|node| settings.grant(&node.place))
+            .all(|grant| grant.network);
+        Ok(is_granted && !self.run.view.no_network && !settings.layers.no_network)
+    }
+}
+
+fn may_be_directory(path: &Path) -> bool {
+    path.metadata()
+        .map_or_else(|error| error.kind() == ErrorKind::NotFound, |file| file.is_dir())
+}

@@ -1,0 +1,239 @@
+//! Carries out a job's plan.
+
+use std::io::{self, IsTerminal};
+use std::time::Instant;
+
+use afield_deputy::rerun::Policy;
+use afield_deputy::run::{AlternativeStart, Job};
+use afield_proto::messages::{Holdings, Remedies};
+use afield_proto::place::{NamedNode, Place};
+use afield_proto::print_notice;
+use afield_supervisor::Spread;
+use afield_undelivered::stale_reads::StaleReads;
+use afield_view::View;
+use afield_view::notice_history::NoticeHistory;
+
+use super::at_home::{execute, natively, spread, supervised};
+use super::plan::Plan;
+use super::queue::{self, Assignment};
+use super::{devices, gradle, nested, periodic, preflight, retry, summary, view};
+use crate::config::{Settings, Source, Target};
+use crate::contact::choice::resolve_any;
+use crate::failure::Failure;
+use crate::project::git;
+use crate::sys::process::set_variable;
+
+/// Tells a contained job the name of its node.
+const NODE_VARIABLE: &str = "AFIELD_NODE";
+
+/// Returns only if the job fails to start.
+pub fn start(plan: &Plan) -> Result<u8, Failure> {
+    if let Some(root) = plan.project.as_ref().filter(|_| plan.container.is_some())
+        && let Some(text) = gradle::warning(&plan.command, root, &NoticeHistory::new(&plan.settings.state))
+    {
+        print_notice(text);
+    }
+
+    preflight::before_job(plan)?;
+    let settings = &match plan.picks_node {
+        true => resolve_any(plan.settings.clone())?,
+        false => plan.settings.clone(),
+    };
+    periodic::begin(plan, settings)?;
+    let mut view = view::prepare(plan.view.clone(), &plan.layers, settings)?;
+    let mut reporting = plan.reports.open(settings.spread.value)?;
+
+    if settings.spread.value {
+        if let Some(priority) = plan.queue {
+            let queued_at = Instant::now();
+            // Capacity on any machine is enough, since the command itself runs at home.
+            queue::await_turn(&plan.command, priority, settings)?;
+            reporting.queued = queued_at.elapsed();
+        }
+        remind_of_stale_reads(settings);
+        return spread(plan, reporting);
+    }
+
+    reporting.summarize = Some(summary::lines);
+    let (target, name) = place(plan, settings, &mut view)?;
+    let (place, instances) = match target {
+        Target::Node(place) => (place, 1),
+        Target::Any(place, count) => (place, count),
+        Target::Home => {
+            remind_of_stale_reads(settings);
+            if !plan.reports.summary {
+                return Err(natively(&plan.command));
+            }
+            let supervised = supervised(Vec::new(), reporting, plan);
+            let Err(error) = afield_supervisor::supervise(supervised, || execute(&plan.command));
+            return Err(Failure::internal(error));
+        }
+    };
+
+    let node = NamedNode { place, name };
+    let job = job(plan, settings, view, node.clone(), instances)?;
+    if !plan.reports.summary {
+        return run(job, plan, settings);
+    }
+
+    // The job's first process may come home, so only a parent sees its end.
+    let supervised = Spread {
+        verbose: false,
+        ..supervised(vec![node], reporting, plan)
+    };
+    let Err(error) = afield_supervisor::supervise(supervised, || {
+        run(job, plan, settings).unwrap_or_else(|failure| {
+            print_notice(&failure);
+            failure.code
+        })
+    });
+    Err(Failure::internal(error))
+}
+
+/// Chooses the job's machine, which may mean waiting in the queue, and adds its devices and directories to `view`.
+fn place(plan: &Plan, settings: &Settings, view: &mut View) -> Result<(Target, String), Failure> {
+    let request = plan.view.devices.clone();
+    let Assignment {
+        target,
+        name,
+        devices,
+    } = match plan.queue {
+        _ if !request.is_empty() => devices::place(&plan.command, plan.queue, settings, request)?,
+        Some(priority) => queue::await_turn(&plan.command, priority, settings)?,
+        None => Assignment {
+            target: settings.target()?,
+            name: settings.on.value.clone(),
+            devices: request,
+        },
+    };
+    view.devices = devices;
+    plan.needs.add_to(view, settings.saved_directories(&name))?;
+
+    if settings.on.source == Source::Default && matches!(target, Target::Home | Target::Node(Place::Embedded))
+    {
+        settings.allow_home()?;
+        note_local(plan);
+    }
+    Ok(match target {
+        // Only a node can apply layers.
+        Target::Home if !view.is_plain() => (Target::Node(Place::Embedded), "embedded".to_owned()),
+        target => (target, name),
+    })
+}
+
+/// Sets the job's variables, and returns what its deputy needs.
+fn job(
+    plan: &Plan,
+    settings: &Settings,
+    mut view: View,
+    node: NamedNode,
+    instances: u32,
+) -> Result<Job, Failure> {
+    view::share_temporary(settings, std::iter::once(&node.place))?;
+    git::cross_mount_points(&view.resources);
+
+    let description = describe(plan, &node.name)?;
+    let containment = (plan.container.as_ref()).map(|it| it.containment(&mut view, description));
+    let has_checkpoints = plan.periodic.checkpoint_every.is_some();
+    // These are the options that the job would accept in addition to its own.
+    let remedies = Remedies {
+        contain: plan.runs_once && containment.is_none(),
+        // Any other node needs its owner's grant, or may be another machine next time.
+        node_volume: plan.runs_once && matches!(node.place, Place::Ssh(..)) && !view.has_layers(),
+        spread: view.is_plain() && !plan.stay && !plan.owns && !has_checkpoints,
+    };
+
+    Ok(Job {
+        containment,
+        remedies,
+        view,
+        program: None,
+        command: plan.command.clone(),
+        place: node.place,
+        place_name: node.name,
+        is_named: plan.queue.is_some() || settings.on.is_explicit(),
+        supervisor: None,
+        instances,
+        verbose: settings.verbose.value,
+        stay: plan.stay,
+        allows_lost_workers: plan.allows_lost_workers,
+        holdings: Some(Holdings {
+            directories: plan.own.iter().map(Into::into).collect(),
+            store: settings.store().into(),
+        }),
+        copies: plan.copies.clone(),
+        wants_advice: !plan.reports.quiet && io::stderr().is_terminal(),
+        rerun: (plan.retries > 0 || has_checkpoints).then(|| Policy {
+            automatic: has_checkpoints,
+            retries: plan.retries,
+            store: Some(settings.store()),
+        }),
+        runtime: settings.runtime(),
+        agent_arguments: Some(settings.options.agent_arguments()),
+    })
+}
+
+/// Describes a contained job on `node` to the commands within it.
+fn describe(plan: &Plan, node: &str) -> Result<Vec<u8>, Failure> {
+    let saved = plan.settings.saved_directories(node);
+    let describe = |ports| nested::describe(node, saved, &plan.layers, ports);
+    plan.container
+        .as_ref()
+        .map_or(Ok(Vec::new()), |it| describe(&it.ports))
+}
+
+/// Starts `job` on its node, or wherever a failure sends it instead.
+fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
+    let (candidates, request) = (retry::prepare(&job, settings)?, &plan.view.devices);
+    loop {
+        if job.containment.is_some() {
+            set_variable(NODE_VARIABLE, &job.place_name);
+        }
+        match afield_deputy::run::run(&job) {
+            AlternativeStart::Again(lost) if !job.view.devices.is_empty() => {
+                retry::run_again_with_devices(job, &candidates, request, plan.queue, settings, lost.why);
+            }
+            AlternativeStart::Again(lost) => {
+                retry::run_again(&job, &candidates, settings, lost.why);
+                return Err(natively(&job.command));
+            }
+            AlternativeStart::Requeue => {
+                let Assignment {
+                    target,
+                    name,
+                    devices,
+                } = devices::place(&job.command, plan.queue, settings, request.clone())?;
+                if let Target::Node(place) = target {
+                    view::share_temporary(settings, std::iter::once(&place))?;
+                    (job.place, job.place_name, job.view.devices) = (place, name, devices);
+                    plan.needs
+                        .add_to(&mut job.view, settings.saved_directories(&job.place_name))?;
+                    if let Some(containment) = &mut job.containment {
+                        containment.description = describe(plan, &job.place_name)?;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Tells a user who has saved nodes that the job uses none of them.
+fn note_local(plan: &Plan) {
+    let has_nodes = || plan.settings.spread_nodes().is_ok_and(|nodes| !nodes.is_empty());
+    if !plan.reports.quiet && io::stderr().is_terminal() && has_nodes() {
+        let ways = match plan.is_shell {
+            true => "`afield shell NAME`",
+            false => "`--on any`, `--on NAME` or `--spread`",
+        };
+        print_notice(format!(
+            "computing on this machine, because no node was chosen; use a saved node with {ways}"
+        ));
+    }
+}
+
+/// Repeats the warning for a job that starts at home. The agent does that for the others.
+fn remind_of_stale_reads(settings: &Settings) {
+    if let Some(text) = StaleReads::new(&settings.store()).reminder() {
+        print_notice(text);
+    }
+}

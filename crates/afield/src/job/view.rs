@@ -1,0 +1,211 @@
+//! Builds a job's isolation settings (`--read-only`, `--hide`, `--scratch` and so on) from the options of
+//! `afield run` and the configuration.
+
+use std::ffi::OsString;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use afield_confine::grant::{Origin, temporary_directory};
+use afield_confine::jail::Jail;
+use afield_confine::paths::{protection, resolve, visibility};
+use afield_link::secure::Identity;
+use afield_linux::Pid;
+use afield_proto::place::{NamedNode, Place};
+use afield_view::{Access, PrivateTmp, View};
+
+use super::storage;
+use crate::cli::ViewOptions;
+use crate::config::views::ConfiguredPath;
+use crate::config::{Settings, absolute};
+use crate::failure::{Failure, about, error_text};
+use crate::sys;
+
+/// Returns a new job's isolation settings, as far as they need no side effect. Fails if they cannot be enforced.
+pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) -> Result<View, Failure> {
+    let layers = &settings.layers;
+    let [read_only, hide, allow] = paths(options, settings)?;
+    let audit = options
+        .audit
+        .as_ref()
+        .or(layers.audit.as_ref().map(|path| &path.0));
+    let mut view = View {
+        devices: options.devices.request(),
+        no_network: options.no_network || layers.no_network,
+        audit: audit.map(|path| resolve(&absolute(path)).path),
+        ..View::default()
+    };
+    view.resources.network = options.resources.node_network;
+    if view.resources.network && view.no_network {
+        return Err(Failure::internal(
+            "--node-network cannot be used while --no-network or `layers.no_network` denies the network: remove one of them",
+        ));
+    }
+    if settings.spread.value && !view.devices.is_empty() {
+        return Err(Failure::internal(
+            "a job with devices runs on one node: remove --spread, or `spread` from the configuration",
+        ));
+    }
+
+    if !read_only.is_empty() {
+        view.rules.push(protection(&read_only, &[]));
+    }
+    if !hide.is_empty() || !allow.is_empty() {
+        let rules = visibility(&hide, &allow, directory);
+        if rules.access(directory) == Access::Hidden {
+            return Err(Failure::internal(format!(
+                "the working directory {} is hidden: start the job elsewhere, or add `--allow .`",
+                directory.display()
+            )));
+        }
+        if rules.access(Path::new("/dev/null")) == Access::Hidden {
+            return Err(Failure::internal(
+                "a job needs /dev/null: hide single devices, or add `--allow /dev/null`",
+            ));
+        }
+        view.rules.push(rules);
+    }
+
+    storage::describe(&mut view, &options.storage, settings)?;
+    if settings.spread.value && (layers.private_tmp || !view.is_plain() || options.has_layers()) {
+        return Err(Failure::internal(
+            "layers cannot be enforced with --spread, because the command and some of its programs run directly at \
+             home: use `--on NODE` instead, or remove the layers from the options and from [layers] in the configuration",
+        ));
+    }
+    Ok(view)
+}
+
+/// Completes a [described](describe) view: creates its files, obtains its keys, and gives it a private `/tmp`.
+pub fn prepare(mut view: View, options: &ViewOptions, settings: &Settings) -> Result<View, Failure> {
+    if let Some(audit) = &view.audit {
+        std::fs::File::create(audit).map_err(about(format!("--audit {}", audit.display())))?;
+    }
+    storage::prepare(&mut view, &options.storage, settings)?;
+    if view.confines() {
+        view.rules.push(settings.protected());
+        view.rules
+            .extend(view.audit.clone().map(|audit| protection(&[audit], &[])));
+    }
+
+    let has_private_tmp = options.private_tmp || settings.layers.private_tmp;
+    if view.audit.is_some() || has_private_tmp || !view.devices.is_empty() {
+        view.exclusive = Some(afield_supervisor::random().map_err(Failure::internal)?);
+    }
+    if let Some(id) = view.exclusive.filter(|_| has_private_tmp) {
+        let [read_only, _, allow] = paths(options, settings)?;
+        let own = [
+            std::env::current_dir().ok(),
+            std::env::home_dir(),
+            Some(settings.runtime_dir.value.clone()),
+        ];
+        let needed = own
+            .iter()
+            .flatten()
+            .chain(&allow)
+            .chain(&read_only)
+            .chain(view.scratch.iter().flat_map(|scratch| &scratch.roots))
+            .chain(view.encrypt.iter().map(|encrypted| &encrypted.directory))
+            .map(|path| resolve(&absolute(path)).path);
+        view.private_tmp = Some(PrivateTmp::new(resolve(Path::new("/tmp")).path, id, needed));
+    }
+    Ok(view)
+}
+
+/// Returns a view with only the job's rules for paths.
+pub fn rules_only(options: &ViewOptions, settings: &Settings, directory: &Path) -> Result<View, Failure> {
+    let [read_only, hide, allow] = paths(options, settings)?;
+    Ok(View {
+        rules: vec![
+            protection(&read_only, &[]),
+            visibility(&hide, &allow, directory),
+            settings.protected(),
+        ],
+        ..View::default()
+    })
+}
+
+/// Returns the paths that are read-only, hidden and allowed.
+fn paths(options: &ViewOptions, settings: &Settings) -> Result<[Vec<PathBuf>; 3], Failure> {
+    Ok([
+        merge("--read-only", &options.read_only, &settings.layers.read_only)?,
+        merge("--hide", &options.hide, &settings.layers.hide)?,
+        merge("--allow", &options.allow, &settings.layers.allow)?,
+    ])
+}
+
+/// Merges the paths `given` to an option such as `--hide` with those from the configuration. Fails if a path
+/// in `given` does not exist, since a typo would leave the intended file unprotected.
+fn merge(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Result<Vec<PathBuf>, Failure> {
+    let existing = |path: &PathBuf| {
+        // A shell does not expand `--hide=~/x`.
+        let path = ConfiguredPath::try_from(path.clone()).map_or_else(|_| path.clone(), |path| path.0);
+        let absolute = path.symlink_metadata().and_then(|_| std::path::absolute(&path));
+        absolute.map_err(about(format!("{option} {}", path.display())))
+    };
+    given
+        .iter()
+        .map(existing)
+        .chain(configured.iter().map(|path| Ok(path.0.clone())))
+        .collect()
+}
+
+/// Sets the job's `TMPDIR` to a directory at home that untrusted nodes may access. Does nothing unless one of
+/// the job's `nodes` is configured as untrusted (`restrict = true`).
+pub fn share_temporary<'a>(
+    settings: &Settings,
+    mut nodes: impl Iterator<Item = &'a Place>,
+) -> Result<(), Failure> {
+    if nodes.any(|place| settings.grant(place).is_some()) {
+        let directory = temporary_directory(settings.runtime().path()).map_err(|error| {
+            Failure::internal(format!(
+                "temporary directory for restricted nodes: {}; set TMPDIR",
+                error_text(&error)
+            ))
+        })?;
+        sys::process::set_variable("TMPDIR", directory);
+    }
+    Ok(())
+}
+
+/// Creates a sandbox for the processes that a `--spread` job runs at home. Returns `None` if all `nodes` have
+/// full access to home.
+///
+/// A node with restricted access can still change files that these processes execute. Without the sandbox,
+/// the node could use that to escape its restrictions.
+pub fn jail(settings: &Settings, nodes: &[NamedNode], command: &[OsString]) -> Result<Option<Jail>, Failure> {
+    let grants: Vec<_> = nodes
+        .iter()
+        .filter_map(|node| settings.grant(&node.place))
+        .collect();
+    if grants.is_empty() {
+        return Ok(None);
+    }
+    // Mounts can only hide or grant files that exist.
+    let runtime = settings.runtime();
+    runtime.prepare().map_err(Failure::internal)?;
+    Identity::load_or_make(&settings.key())?;
+    for directory in [&settings.state, &settings.contents_directory.value] {
+        // If this fails, the job cannot create the directory either.
+        let _ = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory);
+    }
+    let variables = std::env::vars_os();
+    let origin = Origin {
+        environment: variables
+            .map(|(name, value)| [name, value].join(std::ffi::OsStr::new("=")).into_encoded_bytes())
+            .collect(),
+        program: command.first().map(Into::into),
+        ..Origin::of_process(Pid::current())
+    };
+    let mut view = View::default();
+    grants
+        .iter()
+        .for_each(|grant| grant.restrict(&mut view, Some(&origin)));
+    let jail = Jail::create(view, runtime.path()).map_err(about(runtime.path().display()))?;
+    jail.predict_denials(&origin)
+        .into_iter()
+        .for_each(afield_proto::print_notice);
+    Ok(Some(jail))
+}

@@ -1,0 +1,105 @@
+//! Writes to standard output, and formats tables and times.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use afield_text::printable;
+
+use crate::failure::{Failure, about};
+
+/// Writes to standard output, ignoring a broken pipe.
+pub fn output(text: &str) -> Result<(), Failure> {
+    let mut stdout = io::stdout().lock();
+    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(about("standard output")(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Prints `question` to standard error, and returns the line that the user types.
+pub fn prompt(question: &str) -> Result<String, Failure> {
+    let mut answer = String::new();
+    write!(io::stderr(), "{question} ")
+        .and_then(|()| io::stdin().read_line(&mut answer))
+        .map_err(about("terminal"))?;
+    Ok(answer)
+}
+
+/// Returns whether the user agrees, or `None` without a terminal.
+pub fn confirm(question: &str) -> Result<Option<bool>, Failure> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(None);
+    }
+    Ok(Some(matches!(
+        prompt(&format!("{question} (yes/no)"))?.trim(),
+        "yes" | "y"
+    )))
+}
+
+/// Lays out a table. The first `text_columns` and the last column are aligned left, the others right.
+pub fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> String {
+    let widths: Vec<usize> = (0..N - 1)
+        .map(|column| {
+            rows.iter()
+                .map(|row| row[column].chars().count())
+                .max()
+                .unwrap_or(0)
+        })
+        .collect();
+    let mut text = String::new();
+    for row in rows {
+        let mut line = String::new();
+        for (column, width) in widths.iter().enumerate() {
+            let field = &row[column];
+            line += &match column < text_columns {
+                true => format!("{field:<width$} "),
+                false => format!("{field:>width$} "),
+            };
+        }
+        line += &row[N - 1];
+        text += printable(&line).trim_end();
+        text.push('\n');
+    }
+    text
+}
+
+/// Lays out a table whose columns are all aligned left.
+pub fn table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) -> String {
+    align(&[&[heading.map(str::to_owned)], rows].concat(), N)
+}
+
+/// Returns the time elapsed since a Unix timestamp in milliseconds.
+pub fn since(started_ms: u64) -> Duration {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.saturating_sub(Duration::from_millis(started_ms))
+}
+
+/// Formats a duration as `[[days-]hours:]minutes:seconds`, like ps(1).
+pub fn clock(span: Duration) -> String {
+    let seconds = span.as_secs();
+    let (days, hours, minutes, seconds) = (
+        seconds / 86400,
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60,
+    );
+    match (days, hours) {
+        (0, 0) => format!("{minutes:02}:{seconds:02}"),
+        (0, _) => format!("{hours:02}:{minutes:02}:{seconds:02}"),
+        _ => format!("{days}-{hours:02}:{minutes:02}:{seconds:02}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_formatted_compactly() {
+        let text = |seconds| clock(Duration::from_secs(seconds));
+        assert_eq!(text(0), "00:00");
+        assert_eq!(text(3599), "59:59");
+        assert_eq!(text(3600), "01:00:00");
+        assert_eq!(text(90061), "1-01:01:01");
+    }
+}

@@ -1,0 +1,294 @@
+//! A project's `afield.toml`.
+//!
+//! The file may come from anyone, so a job parses only the very bytes whose hash the user has [approved](super::approvals).
+
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Component, Path, PathBuf};
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::worktree::Checkout;
+use crate::config::file::{self, Invalid};
+use crate::config::ports::{self, Conflict, Port, Publish, PublishList};
+use crate::config::{ConfigError, environment};
+
+pub const NAME: &str = "afield.toml";
+
+/// Has the effect of `--no-project`.
+pub const IGNORE_VARIABLE: &str = "AFIELD_NO_PROJECT";
+
+/// The only place outside the project where it can have volumes. Go keeps its outputs there.
+pub const CACHES: &str = "~/.cache";
+
+/// The keys of the file. Paths are relative to its directory.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Project {
+    pub contain: Contain,
+    pub volumes: Vec<Spanned<PathBuf>>,
+    pub copy: Vec<Spanned<String>>,
+    pub own: Vec<Spanned<PathBuf>>,
+    publish: Option<Spanned<PublishList>>,
+    pub home_ports: Vec<Spanned<Port>>,
+    pub private_tmp: bool,
+}
+
+/// Which container a job gets.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Contain {
+    #[default]
+    No,
+    /// One of its own.
+    Job,
+    /// The one that the project's jobs share.
+    Project,
+}
+
+impl<'de> Deserialize<'de> for Contain {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match toml::Value::deserialize(deserializer)? {
+            toml::Value::Boolean(false) => Ok(Self::No),
+            toml::Value::Boolean(true) => Ok(Self::Job),
+            toml::Value::String(word) if word == "project" => Ok(Self::Project),
+            _ => Err(serde::de::Error::custom("expected true, false or \"project\"")),
+        }
+    }
+}
+
+impl Project {
+    pub fn published(&self) -> &[Publish] {
+        self.publish.as_ref().map_or(&[], |list| &list.get_ref().0)
+    }
+
+    fn validate(self) -> Result<Self, Invalid> {
+        for (index, entry) in self.volumes.iter().enumerate() {
+            let path = entry.get_ref();
+            let overlaps = |other: &Spanned<PathBuf>| {
+                let [one, other] = [path, other.get_ref()].map(|path| Path::new("/").join(path));
+                one.starts_with(&other) || other.starts_with(one)
+            };
+
+            let inner = path.strip_prefix(CACHES).unwrap_or(path);
+            if !descends(inner) || inner.file_name().is_none() {
+                let why = format!(
+                    "`{}` must be a relative path below the project, or below {CACHES}",
+                    path.display()
+                );
+                return Err((entry.span(), why));
+            }
+            if self.volumes[..index].iter().any(overlaps) {
+                return Err((
+                    entry.span(),
+                    format!("`{}` overlaps another volume", path.display()),
+                ));
+            }
+        }
+
+        super::copy_patterns::validate(&self)?;
+        if let Some(entry) = self.own.iter().find(|entry| !descends(entry.get_ref())) {
+            let why = format!(
+                "`{}` must be a relative path in the project",
+                entry.get_ref().display()
+            );
+            return Err((entry.span(), why));
+        }
+        self.validate_ports()?;
+        Ok(self)
+    }
+
+    fn validate_ports(&self) -> Result<(), Invalid> {
+        let publish = self
+            .publish
+            .as_ref()
+            .filter(|_| !self.published().is_empty())
+            .map(Spanned::span);
+        let home_ports = self.home_ports.first().map(Spanned::span);
+        if let Some(span) = publish
+            .clone()
+            .or(home_ports.clone())
+            .filter(|_| self.contain == Contain::No)
+        {
+            return Err((span, "only with `contain`".to_owned()));
+        }
+
+        let at_home = Vec::from_iter(self.home_ports.iter().map(|port| port.get_ref().0));
+        ports::check(&Publish::ports(self.published()), &at_home).map_err(|conflict| {
+            let span = match conflict {
+                Conflict::Published(_) => publish,
+                Conflict::Circle(_) | Conflict::AtHome(_) => home_ports,
+            };
+            (span.unwrap_or_default(), format!("{conflict}: name it only once"))
+        })
+    }
+}
+
+fn descends(path: &Path) -> bool {
+    !path.as_os_str().is_empty()
+        && !path.starts_with("~")
+        && path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
+fn has_file(directory: &Path) -> bool {
+    directory.join(NAME).is_file()
+}
+
+pub fn is_ignored() -> Result<bool, ConfigError> {
+    Ok(environment::boolean(&|name| std::env::var_os(name), IGNORE_VARIABLE)? == Some(true))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Approval {
+    Missing,
+    /// The user has approved other contents.
+    Outdated,
+    Valid,
+}
+
+/// The contents of one project's file.
+pub struct ProjectFile {
+    /// The project's directory, without symbolic links.
+    pub root: PathBuf,
+    pub bytes: Vec<u8>,
+}
+
+impl ProjectFile {
+    /// Reads the nearest file in or above `directory`. The search ends at the top of a linked worktree, since the paths of a
+    /// file above that would not be the worktree's.
+    pub fn find(directory: &Path) -> Result<Option<Self>, ConfigError> {
+        let is_worktree = |above: &Path| Checkout::at(above).is_some_and(|it| it.is_linked());
+        let last = directory
+            .ancestors()
+            .find(|above| has_file(above) || is_worktree(above));
+        last.filter(|root| has_file(root)).map(Self::read).transpose()
+    }
+
+    /// For a `directory` that has no file, reads the one that it would have in the main checkout. Also returns the directory in
+    /// which its linked worktree lacks that file.
+    pub fn of_main_checkout(directory: &Path) -> Result<Option<(Self, PathBuf)>, ConfigError> {
+        let roots = Checkout::containing(directory)
+            .filter(Checkout::is_linked)
+            .and_then(|own| {
+                let main = own.main()?;
+                let mut pairs = directory
+                    .ancestors()
+                    .map_while(|above| Some((own.translate(above, &main)?, above)));
+                pairs.find(|(there, _)| has_file(there))
+            });
+        roots
+            .map(|(there, here)| Ok((Self::read(&there)?, here.into())))
+            .transpose()
+    }
+
+    /// For a `directory` that has no file, returns one that the user may expect to apply: the main checkout's, or one above the
+    /// linked worktree.
+    pub fn outside_worktree(directory: &Path) -> Result<Option<Self>, ConfigError> {
+        match Self::of_main_checkout(directory)? {
+            Some((file, _)) => Ok(Some(file)),
+            None => directory
+                .ancestors()
+                .find(|above| has_file(above))
+                .map(Self::read)
+                .transpose(),
+        }
+    }
+
+    pub(super) fn read(root: &Path) -> Result<Self, ConfigError> {
+        // It may have become a FIFO.
+        let path = root.join(NAME);
+        let file = File::options()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open(&path);
+        match file.and_then(afield_text::file::read) {
+            Ok(bytes) => Ok(Self {
+                root: root.into(),
+                bytes,
+            }),
+            Err(source) => Err(ConfigError::Unreadable { path, source }),
+        }
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.root.join(NAME)
+    }
+
+    /// Returns the path for messages.
+    pub fn name(&self) -> String {
+        afield_text::printable(&self.path().to_string_lossy())
+    }
+
+    pub fn text(&self) -> String {
+        afield_text::file::decode(&self.bytes)
+    }
+
+    pub fn parse(&self) -> Result<Project, ConfigError> {
+        file::parse_as(&self.path(), &self.text(), Project::validate)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(bytes: &[u8]) -> Result<Project, ConfigError> {
+        ProjectFile {
+            root: PathBuf::new(),
+            bytes: bytes.into(),
+        }
+        .parse()
+    }
+
+    #[test]
+    fn errors_name_line_and_key() {
+        for (text, expected) in [
+            ("\non = 'big'", "2: unknown key `on`: expected one of contain, "),
+            ("volumes = ['a',\n'../b']", "2: `volumes`: `../b` must be"),
+            ("volumes = ['/data']", "1: `volumes`: `/data` must be"),
+            ("volumes = ['.']", "1: `volumes`: `.` must be"),
+            ("volumes = ['~/.ssh']", "1: `volumes`: `~/.ssh` must be"),
+            ("volumes = ['~/.cache/']", "1: `volumes`: `~/.cache/` must be"),
+            ("volumes = ['a/b', './a']", "1: `volumes`: `./a` overlaps"),
+            ("copy = ['a/*.h']", "1: `copy`: `a/*.h` must begin with"),
+            ("volumes = ['a']\ncopy = ['!a/../b']", "2: `copy`: `!a/../b` must"),
+            ("volumes = ['a']\ncopy = ['/a/b']", "2: `copy`: `/a/b` must"),
+            ("own = ['']", "1: `own`: `` must be"),
+            ("own = [“a”]", "1: the line contains a typographic"),
+            ("contain = 'job'", "1: `contain`: expected true, false or"),
+            ("publish = [80]", "1: `publish`: only with"),
+            ("publish = [0]", "1: `publish`: invalid value"),
+            (
+                "contain = true\npublish = [1]\nhome_ports = [1]",
+                "3: `home_ports`: port 1 would be forwarded both to the job and back to this machine",
+            ),
+            ("publish = 'auto'", "1: `publish`: only with"),
+            ("publish = 'all'", "1: `publish`: invalid value"),
+            ("home_ports = [1,\n'auto']", "2: `home_ports`: invalid value"),
+            (
+                "contain = true\npublish = [1, '1:2']",
+                "2: `publish`: home's port 1 cannot",
+            ),
+        ] {
+            let error = parse(text.as_bytes()).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("afield.toml:{expected}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn no_accepted_path_leads_upwards() {
+        let text =
+            "\u{feff}Contain = true\r\nVOLUMES = ['./a/.b', '~/.cache/go']\r\nown = ['.']\npublish = [80]";
+        assert_eq!(parse(text.as_bytes()).unwrap().volumes.len(), 2);
+
+        afield_fuzz::run(&[text.as_bytes().to_vec()], |_, bytes| {
+            let project = parse(bytes).unwrap_or_default();
+            for path in project.volumes.iter().chain(&project.own) {
+                let path = path.get_ref().to_str().unwrap();
+                assert!(!path.starts_with('/') && path.split('/').all(|name| name != ".."));
+            }
+        });
+    }
+}

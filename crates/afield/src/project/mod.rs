@@ -1,0 +1,14 @@
+//! A project's `afield.toml`: its format, its approval, and the proposal for a new one.
+
+mod approvals;
+pub mod copy_patterns;
+mod editor_outputs;
+mod file;
+pub mod git;
+mod makefile;
+mod pattern_warnings;
+pub mod proposal;
+pub mod tracked;
+mod worktree;
+
+pub use file::{Approval, CACHES, Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored};
