@@ -169,7 +169,7 @@ impl RequestFilter<'_> {
             | nr::GETPEERNAME
             | nr::GETSOCKOPT => {}
             // These need only the check of their path.
-            nr::GETXATTR | nr::LGETXATTR | nr::INOTIFY_ADD_WATCH => {}
+            nr::GETXATTR | nr::LGETXATTR | nr::INOTIFY_ADD_WATCH | nr::FCHOWNAT => {}
             nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR
                 if buffer(1).starts_with(b"system.posix_acl_") => {}
             nr::IOCTL if second == libc::TIOCGPTPEER as i32 => {}

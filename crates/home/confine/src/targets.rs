@@ -72,7 +72,7 @@ pub fn rewrite_anchor(
         nr::GETXATTR | nr::LGETXATTR | nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR => {
             (0, &[][..])
         }
-        nr::INOTIFY_ADD_WATCH | nr::LINKAT | nr::MKNODAT => (1, &[][..]),
+        nr::INOTIFY_ADD_WATCH | nr::LINKAT | nr::MKNODAT | nr::FCHOWNAT => (1, &[][..]),
         nr::BIND | nr::CONNECT => (1, &UNIX_FAMILY[..]),
         _ => return Ok(None),
     };
@@ -146,6 +146,7 @@ fn rewrite_call(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<
         nr::SETXATTR | nr::LSETXATTR => (nr::SETXATTR, 0, Purpose::ChangeAttribute),
         nr::REMOVEXATTR | nr::LREMOVEXATTR => (nr::REMOVEXATTR, 0, Purpose::ChangeAttribute),
         nr::IOCTL => (original, 0, Purpose::ChangeAttribute),
+        nr::FCHOWNAT => (original, 1, Purpose::ChangeAttribute),
         nr::MKNODAT => (original, 1, Purpose::MakeDevice),
         nr::INOTIFY_ADD_WATCH => (original, 1, Purpose::Watch),
         nr::BIND => (original, 1, Purpose::Bind(arguments[0])),
@@ -154,10 +155,16 @@ fn rewrite_call(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<
     };
     header.number = number.into();
     let mut follow = number == original;
-    if purpose == Purpose::Watch {
-        header.arguments[2] = (arguments[2] & !u64::from(libc::IN_DONT_FOLLOW)).into();
-        follow = header.arguments[2].get() == arguments[2];
+    let no_follow = match number {
+        nr::INOTIFY_ADD_WATCH => Some((2, u64::from(libc::IN_DONT_FOLLOW))),
+        nr::FCHOWNAT => Some((4, libc::AT_SYMLINK_NOFOLLOW as u64)),
+        _ => None,
+    };
+    if let Some((flags, bit)) = no_follow {
+        header.arguments[flags] = (arguments[flags] & !bit).into();
+        follow = arguments[flags] & bit == 0;
     }
+
     let mut buffers = wire::decode_buffers(header.buffers.get(), rest).map_err(|_| Errno::EINVAL)?;
     let Some(buffer) = buffers.iter_mut().find(|buffer| buffer.argument == index) else {
         return Ok(None);

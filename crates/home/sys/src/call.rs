@@ -63,8 +63,8 @@ impl CallError {
 /// System calls that home agrees to execute although they are normally handled on the node.
 ///
 /// The node forwards them only in special cases: signals to another process's thread, and file operations
-/// that never reach the FUSE server (ACLs and privileged operations).
-const FORWARDED_EVENTS: [u32; 12] = [
+/// that never reach the FUSE server (ACLs, owners that the sandbox lacks, and privileged operations).
+const FORWARDED_EVENTS: [u32; 13] = [
     nr::TKILL,
     nr::TGKILL,
     nr::RT_TGSIGQUEUEINFO,
@@ -75,6 +75,7 @@ const FORWARDED_EVENTS: [u32; 12] = [
     nr::REMOVEXATTR,
     nr::LREMOVEXATTR,
     nr::MKNODAT,
+    nr::FCHOWNAT,
     nr::LINKAT,
     nr::IOCTL,
 ];
@@ -326,7 +327,11 @@ fn shape_of<'a>(row: &'a Row, registers: &[u64; 6]) -> Result<&'a [Arg; 6], Call
     match row.class(registers) {
         Class::Home | Class::Both => Ok(row.shape(registers)),
         // Another number would be one of the deputy's own descriptors.
-        _ if row.number == nr::MKNODAT && registers[0] as i32 != libc::AT_FDCWD => {
+        _ if matches!(row.number, nr::MKNODAT | nr::FCHOWNAT) && registers[0] as i32 != libc::AT_FDCWD => {
+            Err(CallError::NotHome(row.number))
+        }
+        // Without a path, the agent would have nothing to check.
+        _ if row.number == nr::FCHOWNAT && registers[4] as i32 & libc::AT_EMPTY_PATH != 0 => {
             Err(CallError::NotHome(row.number))
         }
         _ if FORWARDED_EVENTS.contains(&row.number) => match row.shape(registers) {

@@ -17,8 +17,8 @@ use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 use crate::{
-    SupervisorState, affinity, attaching, control, home_objects, limits, locked_memory, paths, queries,
-    queue_access, queues, semaphores, signals, sockets, status, transfers,
+    SupervisorState, affinity, attaching, control, home_objects, limits, locked_memory, owners, paths,
+    queries, queue_access, queues, semaphores, signals, sockets, status, transfers,
 };
 
 /// The `inotify` events that read-only access generates.
@@ -167,7 +167,7 @@ fn by_handler(
         Handler::Device => paths::make_device(descriptors, forwarder, call)?,
         Handler::Link => paths::read_link(calls, descriptors, call, false)?,
         Handler::HardLink => paths::link_descriptor(descriptors, forwarder, call)?,
-        Handler::Owner => paths::change_owner(context, forwarder, call)?,
+        Handler::Owner => owners::change_owner(calls, descriptors, forwarder, call)?,
         Handler::Status => status::status(context, tree, tracer, call),
         // Let the kernel produce the error for a bad descriptor.
         Handler::Synchronisation if look_up(tid, arguments[0] as u32).is_none() => EXECUTE,

@@ -60,6 +60,7 @@
 //! | permissions of a POSIX message queue | They are checked against the caller's user and group, not its capabilities. The group permissions apply to all users but the owner. |
 //! | `inotify` on a pipe, socket pair or memfd that a guest has created | `EOPNOTSUPP` |
 //! | in a job with layers or on a restricted node: extended attributes or `inotify` on a descriptor from home; ACLs or `inotify` on an unlinked file | `EOPNOTSUPP`; ACLs are still enforced |
+//! | in such a job, on a node without subordinate ids: giving an unlinked file another group | `EOPNOTSUPP` |
 //! | in such a job: `linkat` of a descriptor from home | `EPERM` |
 //! | the value that `times` returns | starts from home's, and advances with the node's monotonic clock |
 //! | `clone3` with `set_tid`, by root | `EPERM` |
@@ -101,6 +102,7 @@ pub mod members;
 
 pub mod node_directories;
 pub mod notify;
+mod owners;
 mod paths;
 pub mod process_tree;
 mod queries;

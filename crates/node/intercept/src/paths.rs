@@ -432,24 +432,6 @@ pub(super) fn make_device(
     }
 }
 
-/// Handles `chown` when the sandbox's user namespace maps only one user. A change to that user is left to
-/// the node's kernel. A change to any other owner fails with `EPERM`, since it would need privileges at
-/// home.
-pub(super) fn change_owner(
-    context: &Context,
-    forwarder: &mut Forwarder,
-    call: &InterceptedCall,
-) -> Result<Verdict, Errno> {
-    let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
-    let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
-    let owners = context.owners();
-    if owners.is_none_or(|owners| owners.are_mapped(owner)) {
-        return Ok(EXECUTE);
-    }
-    forwarder.report(call.pid, call.number, Errno::EPERM);
-    Err(Errno::EPERM)
-}
-
 /// Handles an `ioctl` that sets file flags, as `chattr` does. If the user at home is root, the call is
 /// forwarded to home. The node's kernel would not let any user in the sandbox make a file immutable or
 /// change an immutable file.

@@ -3,6 +3,7 @@
 
 pub mod accounts;
 pub mod cgroup;
+pub mod groups;
 pub mod outage;
 pub mod restricted;
 pub mod scheduling;

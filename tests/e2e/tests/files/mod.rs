@@ -7,6 +7,7 @@ mod contents;
 mod exclusion;
 mod file_identity;
 mod file_systems;
+mod groups;
 mod holding;
 mod live_names;
 mod lock_memory;

@@ -472,7 +472,8 @@ fn write_failure(mut channel: &UnixStream, error: &SandboxError) {
 ///
 /// If the node runs as root, guest IDs map to a high range of host IDs, so that no guest is the node's real
 /// root. If neither the node's user nor home's is root, the node user's subordinate IDs are mapped where
-/// available; all guests then run as home's user. Otherwise only home's user is mapped.
+/// available; all guests then run as home's user. Otherwise only home's user is mapped. That is slower, but also used if the
+/// subordinate IDs do not reach one of the user's groups, which would appear as `nogroup` and be lost in every copy of a file.
 fn map_ids(stage: Pid, hello: &Hello) -> Result<Ids, SandboxError> {
     let proc = format!("/proc/{stage}");
     let (uid, gid) = (
@@ -495,6 +496,7 @@ fn map_ids(stage: Pid, hello: &Hello) -> Result<Ids, SandboxError> {
             subordinate::range(subordinate::USERS, uid),
             subordinate::range(subordinate::GROUPS, uid),
         )
+        && subordinate::covers(range, hello.gid, &hello.groups)
     {
         groups = subordinate::map(subordinate::GROUPS, stage, hello.gid, gid, range);
         if let Some(groups) = groups

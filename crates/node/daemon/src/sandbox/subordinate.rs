@@ -104,6 +104,11 @@ pub fn map(kind: Kind, pid: Pid, own: u32, of_node: u32, range: Range) -> Option
     }
 }
 
+/// Returns whether a [`map`] for `own` would contain all of `ids`.
+pub fn covers(range: Range, own: u32, ids: &[u32]) -> bool {
+    ids.iter().all(|&id| id == own || id < below(own, range))
+}
+
 /// Returns the lines of the sandbox's `uid_map` or `gid_map`. Each line holds the first ID inside the user
 /// namespace, the first ID outside it, and a count.
 fn extents(own: u32, of_node: u32, (first, count): Range) -> Vec<[u32; 3]> {

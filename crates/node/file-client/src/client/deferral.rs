@@ -48,7 +48,6 @@ use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
-use crate::attribute_changes::attributes_after;
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
 use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
 use crate::caches::query_cache::InodeQuery;
@@ -463,7 +462,7 @@ impl Deferral<'_, '_> {
             before.size = set.size;
             set.valid &= !(set_flag::SIZE | set_flag::LOCK_OWNER);
         }
-        let attributes = attributes_after(&self.header, &before, &set, &self.client.caches.accepted_owners)?;
+        let attributes = self.client.predict_attributes(&self.header, &before, &set)?;
 
         self.commit(None)?;
         self.client.drop_handles(inode);

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use afield_abi::fuse::{CopyRangeRequest, RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_abi::fuse::{
+    Attributes, CopyRangeRequest, RequestHeader, SetAttributesRequest, WriteReply, WriteRequest, write_flag,
+};
 use afield_link::contents::INLINE_BYTES_MAX;
 use afield_link::shortcuts::Shortcut;
 use afield_link::write_ranges;
@@ -13,7 +15,7 @@ use super::Client;
 use super::answers::answer_attributes;
 use super::opens::local_handle;
 use super::stages::{Exchange, Step};
-use crate::attribute_changes::attributes_after;
+use crate::attribute_changes::{attributes_after, sets_owner};
 use crate::caches::touched::Modifications;
 use crate::request::{Request, encode};
 use crate::table::Purpose;
@@ -135,6 +137,20 @@ impl Client {
         (is_here && self.write_behind.has_lease(copy.handle_out)).then(|| exchange.fail(Errno::EXDEV))?
     }
 
+    /// Returns a file's attributes after `set`, if that is certain to succeed. `before` may have a substitute owner.
+    pub(super) fn predict_attributes(
+        &self,
+        caller: &RequestHeader,
+        before: &Attributes,
+        set: &SetAttributesRequest,
+    ) -> Option<Attributes> {
+        match self.real_owner(before.inode) {
+            // The file may be another user's, and only home's reply updates the real owner.
+            Some((uid, _)) if uid != before.uid || sets_owner(set) => None,
+            _ => attributes_after(caller, before, set, &self.caches.accepted_owners),
+        }
+    }
+
     /// Answers a `SETATTR` that is certain to succeed, and sends it like a write. The predicted attributes are
     /// uncacheable, so the kernel fetches the real ones when needed.
     pub(super) fn set_behind(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
@@ -142,12 +158,7 @@ impl Client {
         // The kernel takes the size from the reply, so it has to be right.
         let before = self.caches.attributes.for_page_cache(inode, self.now);
         let before = before.filter(|_| self.has_service_credentials(&request.header))?;
-        let after = attributes_after(
-            &request.header,
-            &before,
-            &request.record().ok()?,
-            &self.caches.accepted_owners,
-        )?;
+        let after = self.predict_attributes(&request.header, &before, &request.record().ok()?)?;
         if !self.write_behind.set(&mut exchange.request, self.now) {
             return None;
         }

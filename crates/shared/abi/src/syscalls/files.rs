@@ -57,7 +57,10 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::CHOWN, File).handler(Handler::Owner).owners(),
     call(nr::LCHOWN, File).handler(Handler::Owner).owners(),
     call(nr::FCHOWN, File).handler(Handler::Owner).owners(),
-    call(nr::FCHOWNAT, File).handler(Handler::Owner).owners(),
+    call(nr::FCHOWNAT, File)
+        .handler(Handler::Owner)
+        .owners()
+        .shaped([Value, String, Value, Value, Value]),
     call(nr::LSEEK, File)
         .handler(Handler::Offset)
         .rules(&[rule(
