@@ -31,7 +31,11 @@ pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
         .any_places()?
         .into_iter()
         .partition(|node| matches!(node.place, Place::Shell(_)));
-    let states = client::nodes(&Agent::of(&settings).start()?, saved.clone(), OPTIONAL_TIME_MAX)?;
+    let states = client::nodes(
+        &Agent::of(&settings).start_for_job()?,
+        saved.clone(),
+        OPTIONAL_TIME_MAX,
+    )?;
 
     let usable = states
         .iter()

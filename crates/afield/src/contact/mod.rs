@@ -59,6 +59,12 @@ impl Agent {
         Ok(self.runtime.clone())
     }
 
+    /// Like [`Self::start`], but first replaces an idle agent that would give a job other rights than this command has.
+    pub fn start_for_job(&self) -> Result<RuntimeDir, Failure> {
+        afield_proto::start::prepare_for_job(&self.runtime, &self.arguments).map_err(Failure::internal)?;
+        Ok(self.runtime.clone())
+    }
+
     /// Logs in to `node` and connects to it. `failed` makes the error for a node that does not answer.
     pub fn reach(&self, node: &NamedNode, failed: impl Fn(String) -> Failure) -> Result<(), Failure> {
         self.log_in(std::slice::from_ref(node), Need::Required)?;
@@ -108,7 +114,7 @@ impl Agent {
             return Ok(Vec::new());
         }
 
-        self.start()?;
+        self.start_for_job()?;
         let time_max = if need != Need::Optional {
             NAMED_TIME_MAX
         } else {

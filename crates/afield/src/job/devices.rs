@@ -68,7 +68,7 @@ pub fn place(
     if !known.is_empty() {
         candidates = known;
     }
-    Agent::of(settings).start()?;
+    Agent::of(settings).start_for_job()?;
     choose(command, priority, settings, &candidates, request)
 }
 

@@ -18,8 +18,7 @@ pub fn failure(error: impl std::fmt::Display) -> Failure {
 
 /// Starts the agent if it is not running, and returns the directory that holds its sockets.
 pub fn start_agent(runtime: &RuntimeDir, settings: &Settings) -> Result<RuntimeDir, Failure> {
-    let connected = afield_proto::start::connect(runtime, Some(&settings.options.agent_arguments()));
-    Ok(connected.map_err(failure)?.1)
+    afield_proto::start::prepare_for_job(runtime, &settings.options.agent_arguments()).map_err(failure)
 }
 
 /// Turns a command name into part of a file name.

@@ -36,7 +36,7 @@ pub fn await_turn(command: &[OsString], priority: i32, settings: &Settings) -> R
             },
         }
     };
-    Agent::of(settings).start()?;
+    Agent::of(settings).start_for_job()?;
     wait(
         command,
         priority,

@@ -46,7 +46,6 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::process::Child;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use afield_dial::incarnation::Incarnation;
@@ -399,14 +398,7 @@ impl Agent {
             return None;
         }
 
-        if connections.activity.is_busy()
-            || connections.logins.is_busy()
-            || connections.sessions.guest_count() > 0
-            || afield_image::monitor::is_active()
-            || listener.queue.is_busy()
-            || !listener.migrator.frozen.is_empty()
-            || listener.coordination_usage.in_use.load(Ordering::Acquire)
-        {
+        if listener.is_in_use() {
             connections.activity.touch();
             self.is_forsaken = false;
             // The agent is busy. Check again later; precision is not needed.

@@ -18,7 +18,7 @@ use thiserror::Error;
 use crate::agents::Management;
 use crate::channel::{self, ChannelError, Incoming};
 use crate::freeze::{Freeze, Frozen};
-use crate::messages::{Answer, Greeting, Request};
+use crate::messages::{Answer, Greeting, Request, Retirement};
 use crate::place::{NamedNode, Place};
 use crate::progress::Step;
 use crate::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
@@ -455,16 +455,20 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     conversation.version = None;
     let process = conversation.process();
     match conversation.ask(&Request::Stop { force })? {
-        Answer::Ending => {
-            conversation.wait_end()?;
-            // An exiting process closes its files before it is gone.
-            if let Some(process) = process {
-                wait_for(&process);
-            }
-            Ok(Stopped::Ended)
-        }
+        Answer::Ending => conversation.wait_end(process).map(|()| Stopped::Ended),
         Answer::Busy(count) => Ok(Stopped::Busy(count)),
         Answer::HoldsState(count) => Ok(Stopped::Holds(count)),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
+/// Asks the agent at the other end of `socket` to exit if it is idle, and waits until it has.
+pub(crate) fn retire(socket: OwnedFd, runtime: &RuntimeDir) -> Result<Retirement, ClientError> {
+    let mut conversation = AgentConnection::handshake(socket.into(), runtime.socket())?;
+    let process = conversation.process();
+    match conversation.ask(&Request::Retire)? {
+        Answer::Retirement(Retirement::Ending) => conversation.wait_end(process).map(|()| Retirement::Ending),
+        Answer::Retirement(answer) => Ok(answer),
         _ => Err(conversation.invalid_reply()),
     }
 }
@@ -640,10 +644,14 @@ impl AgentConnection {
         wire::decode(&frame.payload).map_err(|_| self.invalid_reply())
     }
 
-    /// Waits until the agent closes the connection.
-    fn wait_end(&mut self) -> Result<(), ClientError> {
+    /// Waits until the agent closes the connection, and its `process` is gone.
+    fn wait_end(&mut self, process: Option<OwnedFd>) -> Result<(), ClientError> {
         match self.incoming.wait_frame(self.socket.as_fd()) {
-            Err(ChannelError::Closed) => Ok(()),
+            Err(ChannelError::Closed) => {
+                // An exiting process closes its files before it is gone.
+                process.iter().for_each(wait_for);
+                Ok(())
+            }
             Err(error) => Err(self.failed(error)),
             Ok(_) => Err(self.invalid_reply()),
         }

@@ -13,6 +13,7 @@ pub mod channel;
 pub mod checkpoint;
 pub mod client;
 pub mod freeze;
+pub mod inheritance;
 pub mod messages;
 pub mod notice;
 pub mod panic;

@@ -1,6 +1,7 @@
-//! Connects to the agent, starting it on demand.
+//! Connects to the agent, starting it on demand, and replacing one that has [other rights](crate::inheritance) than the caller.
 
 use std::ffi::{CString, OsString};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -15,10 +16,16 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use thiserror::Error;
 
+use crate::client::{self, ClientError};
+use crate::inheritance::{Difference, Unsuitable, differences};
+use crate::messages::Retirement;
 use crate::runtime::{RuntimeDir, RuntimeError, remedy};
 
 /// Maximum time to wait for the agent to listen on its socket after being started.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of agents that one command replaces. Commands with other rights may start theirs first.
+const REPLACEMENTS_MAX: usize = 4;
 
 /// Environment variable that passes a pipe's descriptor number to a newly started afield daemon. The daemon
 /// writes to the pipe once it is listening.
@@ -44,6 +51,9 @@ pub enum StartError {
     /// The agent is not running, and the caller did not allow starting it.
     #[error("the agent has ended")]
     None,
+    /// The running agent would give the caller's job other rights, and cannot be replaced.
+    #[error(transparent)]
+    Unsuitable(#[from] Unsuitable),
     /// The process for the agent could not be created.
     #[error("agent: {0}")]
     Process(io::Error),
@@ -93,6 +103,85 @@ pub fn connect(
     }
 }
 
+/// Like [`connect`], for a job that is about to get the agent's rights. Replaces an idle agent whose rights are not the caller's. If
+/// that agent is in use, fails or prints a warning, depending on the difference.
+pub fn connect_for_job(
+    runtime: &RuntimeDir,
+    agent_arguments: Option<&[OsString]>,
+) -> Result<(OwnedFd, RuntimeDir), StartError> {
+    match replace(runtime, agent_arguments)? {
+        Ok(connected) => Ok(connected),
+        Err(unsuitable) if unsuitable.changes_rights() => Err(unsuitable.into()),
+        Err(unsuitable) => {
+            crate::print_notice(unsuitable);
+            connect(runtime, agent_arguments)
+        }
+    }
+}
+
+/// Starts or replaces the agent for a job that follows, so that the job's logins and its place in the queue are with the right one.
+/// Returns the agent's runtime directory. It is left to the job to report an agent that cannot be replaced.
+pub fn prepare_for_job(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<RuntimeDir, StartError> {
+    let replaced = replace(runtime, Some(agent_arguments))?;
+    Ok(replaced.or_else(|_| connect(runtime, Some(agent_arguments)))?.1)
+}
+
+/// Connects to an agent that suits the caller, or describes the one that is in the way.
+fn replace(
+    runtime: &RuntimeDir,
+    agent_arguments: Option<&[OsString]>,
+) -> Result<Result<(OwnedFd, RuntimeDir), Unsuitable>, StartError> {
+    let mut replaced = 0;
+    loop {
+        let (socket, found) = connect(runtime, agent_arguments)?;
+        // Such an agent was chosen for another process, and may be in another mount namespace.
+        if runtime.is_exact {
+            return Ok(Ok((socket, found)));
+        }
+        let mut differences = differences(socket.as_fd()).map_err(StartError::Process)?;
+        if differences.is_empty() {
+            return Ok(Ok((socket, found)));
+        }
+        if replaced == REPLACEMENTS_MAX {
+            return Ok(Err(Unsuitable {
+                differences,
+                is_foreground: false,
+            }));
+        }
+
+        // A successor could not start while the agent is still exiting.
+        let lock = lock_start(&found)?;
+        let answer = client::retire(socket, &found);
+        drop(lock);
+
+        match answer {
+            Ok(Retirement::Ending) => {}
+            Ok(Retirement::Declined {
+                is_foreground,
+                is_sandboxed,
+            }) => {
+                differences.extend(is_sandboxed.then_some(Difference::AgentSandboxed));
+                // Whoever runs an agent by hand has chosen its limits.
+                differences.retain(|difference| !is_foreground || difference.changes_rights());
+                if differences.is_empty() {
+                    return connect(runtime, agent_arguments).map(Ok);
+                }
+                return Ok(Err(Unsuitable {
+                    differences,
+                    is_foreground,
+                }));
+            }
+            // The caller's own request is refused by an agent of another version.
+            Ok(Retirement::Nested) | Err(ClientError::Version { .. }) => {
+                return connect(runtime, agent_arguments).map(Ok);
+            }
+            // Another command may have replaced the agent meanwhile.
+            Err(error) => tracing::debug!("replacing the agent: {error}"),
+        }
+        replaced += 1;
+    }
+}
+
 /// Connects to a running afield daemon that shares this process's mount namespace and root. Returns the
 /// socket and the daemon's runtime directory, or `None` if no such daemon is listening.
 fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
@@ -117,12 +206,9 @@ pub fn find_any(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, S
     }
 }
 
-fn start_once(
-    runtime: &RuntimeDir,
-    agent_arguments: &[OsString],
-) -> Result<(OwnedFd, RuntimeDir), StartError> {
+/// Takes the lock under which agents are started and replaced.
+fn lock_start(runtime: &RuntimeDir) -> Result<File, StartError> {
     runtime.prepare()?;
-    // The first holder of this lock starts the agent. Later holders find it running.
     let path = runtime.path().join("start.lock");
     let at = |source| StartError::Io {
         path: path.clone(),
@@ -137,11 +223,19 @@ fn start_once(
         .map_err(at)?;
     loop {
         match rustix::fs::flock(&lock, FlockOperation::LockExclusive) {
-            Ok(()) => break,
+            Ok(()) => return Ok(lock),
             Err(Errno::INTR) => {}
             Err(errno) => return Err(at(errno.into())),
         }
     }
+}
+
+fn start_once(
+    runtime: &RuntimeDir,
+    agent_arguments: &[OsString],
+) -> Result<(OwnedFd, RuntimeDir), StartError> {
+    // The first holder of this lock starts the agent. Later holders find it running.
+    let lock = lock_start(runtime)?;
     let socket = match try_connect(runtime)? {
         // Another process won the race, and its agent has a different file system view.
         Some(_) if !runtime.is_exact && !runtime.has_own_view() => {
@@ -303,7 +397,7 @@ fn last_messages(runtime: &RuntimeDir, log_start: u64) -> String {
     const BYTES_MAX: u64 = 1024;
     let mut bytes = Vec::new();
     // An unreadable log counts as empty.
-    let _ = std::fs::File::open(runtime.log()).and_then(|mut log| {
+    let _ = File::open(runtime.log()).and_then(|mut log| {
         let tail = log.metadata()?.len().saturating_sub(BYTES_MAX);
         log.seek(SeekFrom::Start(tail.max(log_start)))?;
         log.take(BYTES_MAX).read_to_end(&mut bytes)

@@ -95,7 +95,11 @@ impl AgentConnection {
     /// Connects to the agent and sends it `request`.
     fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
         let starts = !spread.agent_arguments.is_empty();
-        let (socket, _) = start::connect(&spread.runtime, starts.then_some(&spread.agent_arguments))
+        let connect = match request {
+            Request::Spread { .. } => start::connect_for_job,
+            _ => start::connect,
+        };
+        let (socket, _) = connect(&spread.runtime, starts.then_some(&spread.agent_arguments))
             .map_err(|error| error.to_string())?;
         let mut connection = Self {
             socket,

@@ -490,6 +490,36 @@ pub fn peer_of(socket: BorrowedFd<'_>) -> io::Result<(Pid, u32)> {
     }
 }
 
+/// Returns the primary and the supplementary groups of a UNIX socket's peer. This works even if `/proc` hides that process.
+pub fn groups_of_peer(socket: BorrowedFd<'_>) -> io::Result<(u32, Vec<u32>)> {
+    const SO_PEERGROUPS: i32 = 59;
+    let read = |option| {
+        let mut ids = vec![0_u32; 16];
+        loop {
+            let mut length = size_of_val(&ids[..]) as libc::socklen_t;
+            let (socket, value) = (socket.as_raw_fd(), ids.as_mut_ptr().cast());
+            // SAFETY: the kernel writes at most `length` bytes to `ids`.
+            let result =
+                unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, option, value, &raw mut length) };
+            let (error, count) = (io::Error::last_os_error(), length as usize / size_of::<u32>());
+
+            // If the buffer is too small, the kernel says how large it must be.
+            if result != 0 && (error.raw_os_error() != Some(libc::ERANGE) || count <= ids.len()) {
+                return Err(error);
+            }
+            ids.resize(count, 0);
+            if result == 0 {
+                return Ok(ids);
+            }
+        }
+    };
+
+    match read(libc::SO_PEERCRED)?[..] {
+        [_pid, _uid, gid] => Ok((gid, read(SO_PEERGROUPS)?)),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
 /// Returns whether `descriptor` is open in this process.
 pub fn is_open(descriptor: RawFd) -> bool {
     // SAFETY: the call takes only integer arguments.

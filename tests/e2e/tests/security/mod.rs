@@ -1,5 +1,6 @@
 //! Keys, admission, a lender's limits, and peers that misbehave (`docs/reference/security.md`).
 
+mod agent_rights;
 mod hostile_links;
 mod lending;
 mod single_thread;

@@ -1,6 +1,6 @@
 //! Keeps the agent from exiting as idle during work that has no guest.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::stats::now_ms;
@@ -10,6 +10,8 @@ pub(crate) struct Activity {
     tasks: AtomicUsize,
     /// The time of the last use, in milliseconds since the Unix epoch.
     used_ms: AtomicU64,
+    /// Set while the agent decides whether to exit, and for good if it does.
+    is_closed: AtomicBool,
 }
 
 /// Keeps the agent busy until it is dropped.
@@ -19,6 +21,26 @@ impl Activity {
     pub(crate) fn begin(&self) -> Busy<'_> {
         self.tasks.fetch_add(1, Ordering::SeqCst);
         Busy(self)
+    }
+
+    /// Like [`Self::begin`], but never returns in an agent that has decided to exit. The job's client then turns to the next agent.
+    pub(crate) fn begin_job(&self) -> Busy<'_> {
+        let busy = self.begin();
+        while self.is_closed.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        busy
+    }
+
+    /// Keeps further jobs from beginning, unless the agent `is_in_use`. Returns whether it has done that.
+    pub(crate) fn close_unless(&self, is_in_use: impl FnOnce() -> bool) -> bool {
+        if self.is_closed.swap(true, Ordering::SeqCst) {
+            return false;
+        }
+
+        let closes = !is_in_use();
+        self.is_closed.store(closes, Ordering::SeqCst);
+        closes
     }
 
     pub(crate) fn is_busy(&self) -> bool {

@@ -3,6 +3,7 @@
 
 mod projects;
 mod queries;
+mod retirement;
 mod spread;
 
 use std::io;
@@ -296,6 +297,7 @@ impl Listener {
                 reply(&socket, Answer::Moved(as_text(moved)))
             }
             Request::Stop { force } => self.answer_stop(socket, force),
+            Request::Retire => self.answer_retire(pid, socket),
         }
     }
 
@@ -488,7 +490,7 @@ impl Listener {
             return refuse(session.outages.gone("no contact"));
         }
 
-        let _busy = self.connections.activity.begin();
+        let _busy = self.connections.activity.begin_job();
         // The reservation counts toward the node's load until the job appears among the session's processes.
         let _chosen = self
             .connections

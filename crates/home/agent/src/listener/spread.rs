@@ -64,7 +64,7 @@ impl Listener {
 
         let views = nodes.iter().map(|node| view_on(&node.place)).collect();
         let supervisor = Arc::new(Supervisor::new(socket, views, jailed, options));
-        let _busy = self.connections.activity.begin();
+        let _busy = self.connections.activity.begin_job();
         self.migrator.supervisors.insert(pid, &supervisor);
 
         std::thread::scope(|scope| {

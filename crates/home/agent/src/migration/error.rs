@@ -81,6 +81,11 @@ pub(crate) enum MoveError {
     NoWorkingDirectory,
     #[error("its ids cannot be read")]
     UnreadableIds,
+    #[error(
+        "its groups are {process}, but the agent that would serve its files was started with {agent}: run \
+         `afield agent stop` when no jobs run, and try again from a shell with its groups"
+    )]
+    OtherGroups { process: String, agent: String },
     #[error("its image does not fit")]
     ImageMismatch,
     #[error("its image: {0}")]

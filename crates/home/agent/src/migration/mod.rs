@@ -37,6 +37,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod cpu;
+mod credentials;
 mod debugging;
 mod driver;
 mod error;

@@ -436,7 +436,11 @@ impl Attempt<'_> {
         program: Vec<u8>,
         arguments: Vec<Vec<u8>>,
     ) -> Result<std::convert::Infallible, RunError> {
-        let (socket, runtime) = start::connect(&self.job.runtime, self.job.agent_arguments.as_deref())?;
+        let (socket, runtime) = match self.job.agent_arguments.as_deref() {
+            Some(arguments) => start::connect_for_job(&self.job.runtime, Some(arguments))?,
+            // The program belongs to a job that the agent has admitted already.
+            None => start::connect(&self.job.runtime, None)?,
+        };
         let channel = move_to_high_fd(socket);
         let mut incoming = Incoming::default();
         self.greet(&channel, &mut incoming).map_err(before_acceptance)?;

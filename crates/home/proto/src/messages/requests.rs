@@ -135,6 +135,24 @@ pub enum Request {
     Recover(NamedNode, Recovery),
     /// Like [`Ps`](Self::Ps), but also asks the nodes for the processes of contained jobs.
     PsWithMembers,
+    /// Shut down if idle, because the client needs an agent with its own rights. Answered by [`Answer::Retirement`].
+    Retire,
+}
+
+/// The outcome of [`Request::Retire`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Retirement {
+    /// The agent is shutting down. The client's connection closes when it has exited.
+    Ending,
+    /// The client is one of the agent's guests, so its job has been admitted already.
+    Nested,
+    /// The agent stays, because it is in use or was started by hand.
+    Declined {
+        /// Whether a user or a service manager runs the agent in the foreground.
+        is_foreground: bool,
+        /// Whether the agent is in a sandbox that does not contain the client.
+        is_sandboxed: bool,
+    },
 }
 
 /// Which undelivered writes to fetch from a node.
@@ -258,6 +276,8 @@ pub enum Answer {
     Leftovers(Result<afield_link::undelivered::Leftovers, String>),
     /// A message of a login for which [`Request::Nodes`] is waiting.
     LoginSays(String),
+    /// Whether the agent makes way for another.
+    Retirement(Retirement),
 }
 
 /// The options that could be added to a job's command line, and so may be suggested.

@@ -130,6 +130,7 @@ impl Source for Stored<'_> {
     fn describe(&mut self, pid: Pid, _: &[Pid]) -> Result<Described, Refusal> {
         let (target, (process, new, channel)) =
             (self.target, *self.members.get(&pid).ok_or(MoveError::NOT_SAVED)?);
+        crate::migration::credentials::check_groups(pid)?;
         let inventory: Inventory = wire::decode(&new.inventory).map_err(MoveError::from)?;
         let handle_first = new_handles(DESCRIPTORS_MAX as u64);
         let descriptors = with_handles(&inventory, handle_first);

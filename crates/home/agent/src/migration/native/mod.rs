@@ -96,6 +96,8 @@ impl<'a> Natives<'a> {
         is_final: bool,
     ) -> Result<Captured, Refusal> {
         let (pid, target) = (process.pid, self.target);
+        super::credentials::check_groups(pid)?;
+
         let semaphores = |image: &mut Image| shared.survey.detach_semaphores(image);
         let captured = Captured::of(
             process,
