@@ -114,7 +114,7 @@ impl fmt::Display for Unsuitable {
     }
 }
 
-/// What a process has inherited, apart from its groups.
+/// The inherited state of a process, apart from its groups.
 #[derive(Debug, Clone, Default)]
 struct Inherited {
     capabilities: u64,

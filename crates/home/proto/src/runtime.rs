@@ -146,6 +146,13 @@ impl RuntimeDir {
         self.path.file_name().is_some_and(BatchJob::is_named_by)
     }
 
+    /// Returns whether this is the directory through which a spread job with a restricted node reaches the agent.
+    pub(crate) fn is_of_jail(&self) -> bool {
+        let name = self.path.file_name().and_then(|name| name.to_str());
+        let pid = name.and_then(|name| name.strip_prefix("job-"));
+        pid.is_some_and(|pid| pid.parse::<u32>().is_ok()) && !self.lock().exists()
+    }
+
     pub(crate) fn is_of_view(&self) -> bool {
         let name = self.path.file_name().unwrap_or_default();
         name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes())

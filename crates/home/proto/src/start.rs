@@ -134,8 +134,8 @@ fn replace(
     let mut replaced = 0;
     loop {
         let (socket, found) = connect(runtime, agent_arguments)?;
-        // Such an agent was chosen for another process, and may be in another mount namespace.
-        if runtime.is_exact {
+        // An exact directory was chosen for another process. In a jail, the agent applies the job's rights itself.
+        if runtime.is_exact || found.is_of_jail() {
             return Ok(Ok((socket, found)));
         }
         let mut differences = differences(socket.as_fd()).map_err(StartError::Process)?;

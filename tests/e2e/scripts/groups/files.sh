@@ -50,3 +50,12 @@ layers() {
     [ "$(stat -c %g {fixed,scratch,hidden}/file | uniq)" = $own ]
     LAYERS=1 compare 4242 --hide=$top/hidden
 }
+
+# A restricted node changes groups only where it may write.
+restricted() {
+    mkdir granted shown; touch {granted,shown}/file; ln -s ../shown/file granted/link
+    printf '%s\n' '[node.lent]' "address = '$node'" 'restrict = true' "read = ['$top/shown']" >> $XDG_CONFIG_HOME/afield/config.toml
+    cd granted
+    with $own 4242 afield run --on lent sh -ec 'cat link; chgrp 4242 file; chgrp -h 4242 link; ! chgrp 4242 link'
+    [ "$(stat -c %g file link ../shown/file | xargs)" = "4242 4242 $own" ]
+}

@@ -18,6 +18,7 @@ variants! {
         own_directory: check(Mode::TCP_NO_SUBIDS, "compare 4242 --own .");
         uncached: check(Mode::TCP_NO_SUBIDS, "AFIELD_FILES_CACHE=0 compare 4242");
         layers: check(Mode::TCP_NO_SUBIDS, "layers");
+        restricted: check(Mode::TCP_NO_SUBIDS, "restricted");
     }
     with_subordinate_ids {
         low_group: check(Mode::TCP, "compare 4242");
