@@ -19,7 +19,7 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use afield_confine::copies::has_other_files;
+use afield_confine::copies::{has_other_files, is_copy};
 use afield_confine::paths::enters;
 use afield_deputy::run::program;
 use afield_link::copies::Selection;
@@ -280,7 +280,8 @@ impl Merger<'_> {
         };
 
         let path = absolute(std::ffi::OsString::from_vec(path));
-        if !enters(&path, true, |step| step.starts_with(volume)) {
+        let is_homes = |step: &Path| step.starts_with(volume) && !is_copy(volume, step, &self.settings.state);
+        if !enters(&path, true, is_homes) {
             return Ok(());
         }
         Err(Failure::internal(format!(

@@ -18,6 +18,12 @@ use std::path::{Path, PathBuf};
 /// The suffixes that SQLite and DuckDB append to a database's name for the changes that they will apply to it, and for an index of those.
 pub const JOURNALS: [&str; 4] = ["-wal", "-journal", ".wal", "-shm"];
 
+/// SQLite gives a journal its database's mode, so these extensions outweigh an executable bit.
+const DATABASES: [&str; 4] = ["db", "sqlite", "sqlite3", "duckdb"];
+
+/// The file with which a directory can hide from git. If it does, it comes with the copies from that directory.
+pub const IGNORE_FILE: &str = ".gitignore";
+
 const ANY_DEPTH: &str = "**";
 
 /// How a pattern applies.
@@ -112,14 +118,24 @@ impl<'a> Patterns<'a> {
     }
 }
 
-/// Returns the database whose journal a file with this path would be.
-pub fn database_of(journal: &Path) -> Option<PathBuf> {
-    JOURNALS.iter().find_map(|suffix| without(journal, suffix))
+/// Returns the database whose journal a file with this path and mode would be. A program, such as `bench-wal`, is none.
+pub fn database_of(journal: &Path, mode: u32) -> Option<PathBuf> {
+    let database = JOURNALS.iter().find_map(|suffix| without(journal, suffix))?;
+    let is_known = DATABASES
+        .iter()
+        .any(|known| database.extension() == Some(known.as_ref()));
+    (mode & 0o111 == 0 || is_known).then_some(database)
 }
 
 /// Returns one path for a database and all the files that belong to it. For any other file, that is its own.
-pub fn family_of(path: &Path) -> PathBuf {
-    database_of(path).unwrap_or_else(|| path.to_owned())
+pub fn family_of(path: &Path, mode: u32) -> PathBuf {
+    database_of(path, mode).unwrap_or_else(|| path.to_owned())
+}
+
+/// Returns whether an [`IGNORE_FILE`] with this text covers its whole directory.
+pub fn ignores_everything(text: &[u8]) -> bool {
+    let mut lines = text.split(|&byte| byte == b'\n');
+    lines.any(|line| matches!(line.trim_ascii_end(), b"*" | b"/*" | b"**" | b"/**" | b"**/*"))
 }
 
 fn without(path: &Path, suffix: &str) -> Option<PathBuf> {

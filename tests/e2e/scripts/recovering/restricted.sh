@@ -40,6 +40,28 @@ copies() {
     expect "$(ls -A v)" plain
 }
 
+# The copies were made before the node was restricted, and are outside its grant.
+earlier_copies() {
+    afield agent stop
+    export HOME=$top/me
+    cache=$HOME/.cache/results
+    mkdir -p "$HOME/.cache"
+    printf '%s\n' 'volumes = ["~/.cache/results"]' 'copy = ["~/.cache/results/*.*"]' > afield.toml
+    afield init --approve
+    job() { afield run --on big sh -ec "cd $cache; $1"; }
+    job 'touch a.h a.csv a.db a.db-wal app'
+    copy "$cache/app"
+    restrict
+
+    state() { find "$cache" -printf '%p %m %s %T@ %C@\n' | sort; }
+    before=$(state)
+    for change in 'rm a.csv' 'chmod +x a.h' 'echo 1 > a.h' 'rm a.h a.db-wal; echo 1 > a.db'; do
+        job "$change" 2> "$said"
+        grep -Eq 'may not write|no longer has a.csv' "$said"
+        expect "$(state)" "$before"
+    done
+}
+
 copies_between_file_systems() {
     restrict
     listing='find . ! -type d -printf "%p %y %m %n %s %T@ %l\n" | sort; cksum sparse'
@@ -48,7 +70,7 @@ copies_between_file_systems() {
     XDG_STATE_HOME=$2 copy v
     expect "$(cd v; eval "$listing")" "$there"
     (($(stat -c %b v/sparse) < 1000))
-    expect "$(ls -A "$2/afield")" copies
+    expect "$(find "$2/afield" -name '.afield-copy-*')" ''
 }
 
 recovers() {

@@ -40,7 +40,7 @@ mirrored() {
     expect "$(in_volume 'mkdir sub deps; echo 1 | tee a.h sub/b.h deps/c.h a.o ../w/d.json > /dev/null
         ln -s "$PWD/a.o" inside.h; ln -s /etc/passwd outside.h; exit 7' 2>&1 || echo $?)" 7
     expect "$(files; cat v/a.h v/inside.h w/d.json)" $'a.h inside.h sub sub/b.h\n1\n1\n1'
-    expect "$(find v w -newermt 1971-01-01 -o -type l)" ''
+    expect "$(find v w -newermt 1971-01-01 -o -type l | xargs)" 'w w/d.json'
 
     before=$(stat -c '%i %Y' v/a.h v/sub/b.h)
     silent in_volume 'echo 1 > a.h'
@@ -50,8 +50,8 @@ mirrored() {
 
     # An editor notices a change only by the size or the time.
     silent in_volume 'echo 2 > a.h; rm -r sub inside.h'
-    expect "$(files; cat v/a.h)" $'a.h\n2'
-    test v/a.h -nt w/d.json
+    expect "$(files; cat v/a.h)" $'a.h inside.h sub sub/b.h\n2'
+    test v/a.h -nt v/sub/b.h
 
     rm -r v
     run true
@@ -79,17 +79,78 @@ left_alone() {
     test v/app -ot v/b.h
 
     touch v/a.o
-    says 'leaves the directory alone' in_volume 'echo 3 > a.h; rm b.h'
+    says 'home has built there, as .*/v/a.o shows' in_volume 'echo 3 > a.h; rm b.h'
     afield agent stop
     in_volume 'echo 4 > a.h' 2> "$said"
-    expect "$(grep -c 'leaves the directory' "$said"; cat v/a.h v/b.h)" $'0\n2\n1'
+    expect "$(grep -c 'home has built' "$said"; cat v/a.h v/b.h)" $'0\n2\n1'
 
     rm v/a.o
     run true
-    expect "$(cat v/*.h v/app)" $'4\n1'
+    expect "$(cat v/*.h v/app)" $'4\n1\n1'
     echo own > v/a.h
-    says 'leaves the directory alone' in_volume 'rm a.h; echo 5 > c.h'
-    expect "$(cat v/*.h)" own
+    says 'home has built there' in_volume 'rm a.h; echo 5 > c.h'
+    expect "$(cat v/*.h)" $'own\n1'
+}
+
+results() {
+    approve '"v/*.csv", "v/app"'
+    printf 'report: v/a.csv\n\tcp $< $@\n' > Makefile
+    for score in 1 2; do
+        silent in_volume "echo $score > a.csv"
+        make
+        expect "$(< report)" $score
+        touch v/a.o
+        run true
+    done
+
+    hold 'exec 3> a.csv; echo 3 >&3' true
+    says "a.csv: another job is writing it, so home's copy is outdated" run --quiet true
+    release
+    echo own > v/a.csv
+    for _ in 1 2; do says 'v/a.csv: home has its own file there' run --quiet true; done
+    copy v/a.csv --force
+    silent in_volume 'echo 4 > a.csv'
+    says 'no longer has a.csv' run --quiet rm v/a.csv
+    silent run true
+    expect "$(< v/a.csv)" 4
+
+    in_volume 'cp /bin/echo app; ln -s app link'
+    copy v
+    expect "$(run v/app one; PATH=$PWD/v:$PATH run link two)" $'one\ntwo'
+    cp /bin/true v/app
+    refuses 'hidden by a volume' run v/app
+}
+
+ignored() {
+    git init -q
+    approve '"v/**/*.h"'
+    in_volume 'mkdir debug empty shown; echo "*" | tee debug/.gitignore empty/.gitignore ../w/.gitignore
+        echo "*.o" > shown/.gitignore; touch debug/a.h shown/b.h ../w/app'
+    copy w/app
+    expect "$(git status --porcelain -uall v w; ls v)" $'?? v/shown/b.h\ndebug\nshown'
+
+    silent in_volume 'echo "*" > .gitignore'
+    expect "$(git status --porcelain -uall v w)" ''
+    echo own > v/.gitignore
+    run true
+    silent in_volume 'echo 2 > debug/a.h'
+    expect "$(cat v/.gitignore v/debug/a.h)" $'own\n2'
+}
+
+emptied() {
+    approve '"v/*.h"'
+    in_volume 'echo "*" > .gitignore; touch a.h ../w/app'
+    copy w/app
+    for volume in w v; do
+        rm -rf $volume/*
+        says "/$volume has been emptied at home, but its volume on big still has files" run --quiet true
+        silent run true
+    done
+
+    hold true true 2> "$said"
+    rm -rf v/*
+    release
+    grep -q '/v has been emptied at home' "$said"
 }
 
 failing() {
@@ -108,7 +169,7 @@ failing() {
     says 'cannot copy .*/v/a.h: Permission denied' in_volume 'echo 3 > a.h; chmod 0 a.h'
     expect "$(< v/a.h)" 2
     for record in "${XDG_STATE_HOME:-$HOME/.local/state}"/afield/copies/*.lock; do
-        sed -i 's/"version":1/"version":2/' "${record%.lock}"
+        sed -i 's/"version":2/"version":3/' "${record%.lock}"
     done
     says 'from a newer afield' in_volume 'rm a.h'
     expect "$(< v/a.h)" 2

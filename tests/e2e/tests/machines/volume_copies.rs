@@ -34,8 +34,25 @@ fn an_uncontained_jobs_outputs_come_home() {
 }
 
 #[test]
-fn a_directory_with_the_users_files_is_left_alone() {
+fn headers_stay_out_of_a_directory_in_which_home_has_built() {
     scenario(&["left_alone"]);
+}
+
+#[test]
+fn a_result_is_current_or_the_job_says_why_not() {
+    require(&["make"]);
+    scenario(&["results"]);
+}
+
+#[test]
+fn git_does_not_show_copies_from_a_directory_that_ignores_itself() {
+    require(&["git"]);
+    scenario(&["ignored"]);
+}
+
+#[test]
+fn a_job_says_that_emptying_homes_directory_has_not_cleaned_the_volume() {
+    scenario(&["emptied"]);
 }
 
 #[test]

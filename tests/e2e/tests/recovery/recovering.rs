@@ -35,6 +35,11 @@ fn a_copy_from_a_volume_stays_within_the_grant() {
 }
 
 #[test]
+fn a_restricted_node_changes_no_earlier_copy_outside_its_grant() {
+    restricted(Arena::new(Mode::EMBEDDED), &["earlier_copies"]);
+}
+
+#[test]
 fn a_volume_is_staged_on_another_file_system() {
     let (arena, state) = (
         Arena::new(Mode::EMBEDDED),

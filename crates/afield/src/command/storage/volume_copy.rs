@@ -42,6 +42,7 @@ pub fn copy(
     let selections = select(choice, volumes)?;
     let guard = guard(&node.place, settings)?;
     let home = Destination {
+        node: &node.name,
         guard: &guard,
         state: &settings.state,
         umask: process::umask(),

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use afield_link::contents::Hash;
 use afield_link::copies::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest, Entry, EntryKind, Listing, Selection,
     Stamp,
 };
 use afield_link::wire::presentable;
-use afield_patterns::{Effect, Patterns, Position, database_of};
+use afield_patterns::{Effect, IGNORE_FILE, Patterns, Position, database_of};
 
-use super::{Cause, CopyError, Source, at, place};
+use super::stage::Skipped;
+use super::{Cause, Source};
 
 /// Maximum memory for one listing, and an estimate of what an entry needs besides its texts.
 const LISTING_BYTES_MAX: usize = 2 << 30;
@@ -24,6 +26,8 @@ pub(super) type Entries = BTreeMap<PathBuf, Entry>;
 #[derive(Default)]
 pub(super) struct Checked {
     pub entries: Entries,
+    /// The files with which directories hide from git. No pattern selects these.
+    pub ignore_files: Entries,
     /// The paths that the node cannot read, and why.
     pub unreadable: BTreeMap<PathBuf, String>,
     /// Whether each pattern matches anything.
@@ -63,15 +67,7 @@ impl Checked {
             return Err(Cause::Protocol);
         }
 
-        // A pattern also matches its literal name, so this covers either meaning that the node may have given it.
-        let patterns = Patterns::new(selection.patterns.iter().map(|pattern| {
-            let effect = if pattern.excludes {
-                Effect::Exclude
-            } else {
-                Effect::Include
-            };
-            (Path::new(&pattern.text), effect)
-        }));
+        let patterns = patterns_of(selection);
         self.are_matched.resize(selection.patterns.len(), false);
 
         for entry in part.entries {
@@ -85,18 +81,20 @@ impl Checked {
             for &index in position.matched() {
                 self.are_matched[index] = true;
             }
-            let is_journal =
-                || database_of(&path).is_some_and(|it| patterns.selects(&position_of(&patterns, &it)));
+            let is_journal = || database_of(&path, entry.mode).is_some_and(|it| selects(&patterns, &it));
             let is_valid = match &entry.kind {
                 EntryKind::Unreadable(why) => {
                     self.reserve(entry.path.len() + why.len())?;
                     self.unreadable.insert(path, presentable(why));
                     continue;
                 }
-                EntryKind::File { digest, .. } => {
-                    (patterns.selects(&position) || is_journal())
-                        && digest.is_some() == selection.is_automatic
+                EntryKind::File { digest, .. } if digest.is_some() != selection.is_automatic => false,
+                EntryKind::File { .. } if path.ends_with(IGNORE_FILE) && !patterns.selects(&position) => {
+                    self.reserve(entry.path.len())?;
+                    self.ignore_files.insert(path, entry);
+                    continue;
                 }
+                EntryKind::File { .. } => patterns.selects(&position) || is_journal(),
                 _ => patterns.selects(&position) && !selection.is_automatic,
             };
             if !is_valid {
@@ -144,11 +142,49 @@ impl Checked {
         }
     }
 
-    /// Returns an error for each path that the node cannot read.
-    pub fn problems(&self, volume: &Path) -> Vec<CopyError> {
-        let problem = |(path, why): (&PathBuf, &String)| at(&place(volume, path))(Cause::Node(why.clone()));
-        self.unreadable.iter().map(problem).collect()
+    /// Returns the paths that the node cannot read.
+    pub fn skipped(&self) -> Skipped {
+        let skip = |(path, why): (&PathBuf, &String)| (path.clone(), Cause::Node(why.clone()));
+        self.unreadable.iter().map(skip).collect()
     }
+
+    /// Returns whether a file could be added to the entries: they have its directory, and nothing at its path.
+    pub fn may_add(&self, member: &Path) -> bool {
+        let directory = member.parent().and_then(|above| self.entries.get(above));
+        directory.is_some_and(|it| it.kind == EntryKind::Directory) && !self.entries.contains_key(member)
+    }
+
+    /// Returns `files` with the directories above them.
+    pub fn with_directories(&self, files: &Entries) -> Entries {
+        let above = files.keys().flat_map(|member| member.ancestors().skip(1));
+        let directories = above.filter_map(|path| self.entries.get_key_value(path));
+        let all = directories.chain(files);
+        all.map(|(member, entry)| (member.clone(), entry.clone()))
+            .collect()
+    }
+}
+
+pub(super) fn digest_of(entry: &Entry) -> Option<Hash> {
+    match entry.kind {
+        EntryKind::File { digest, .. } => digest,
+        _ => None,
+    }
+}
+
+/// A pattern also matches its literal name, so the result covers either meaning that the node may have given it.
+pub(super) fn patterns_of(selection: &Selection) -> Patterns<'_> {
+    Patterns::new(selection.patterns.iter().map(|pattern| {
+        let effect = if pattern.excludes {
+            Effect::Exclude
+        } else {
+            Effect::Include
+        };
+        (Path::new(&pattern.text), effect)
+    }))
+}
+
+pub(super) fn selects(patterns: &Patterns, path: &Path) -> bool {
+    patterns.selects(&position_of(patterns, path))
 }
 
 /// Returns whether a path is empty, or consists of names with one slash between them.

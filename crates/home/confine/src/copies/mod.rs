@@ -3,19 +3,23 @@
 //! | step | module |
 //! |---|---|
 //! | The node lists the selected files. Home accepts only paths that the patterns select. | `listing` |
-//! | Home decides which it wants, and checks that they may go there. | `requested`, `automatic` |
+//! | Home decides which it wants, and checks that they may go there. | `requested`, `automatic` with `changes`, `kinds`, `obstacles` |
 //! | It reads them into a private directory, under numbers. The node leaves out those that a job is writing. | `stage` |
-//! | It notes them as its own, to tell them from the user's files later. | `record` |
+//! | It notes them as its own, to tell them from the user's files later. | `record`, `survey` |
 //! | It renames them into place, and follows no link on the way. No file is ever half written. | `stage` |
 //!
 //! A restricted node can change the working tree meanwhile, so its files are staged in afield's state directory, which no grant
 //! covers. Each must be one that a job could create itself.
 
 mod automatic;
+mod changes;
+mod kinds;
 mod listing;
+mod obstacles;
 mod record;
 mod requested;
 mod stage;
+mod survey;
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -30,8 +34,8 @@ use afield_view::{Access, Guard};
 
 use self::listing::Entries;
 pub use automatic::copy_changes;
-pub use record::has_other_files;
 pub use requested::{Copied, Outcome, copy_requested};
+pub use survey::{Cleaning, has_other_files, is_copy, note_directory};
 
 /// Sends a request to the node, and waits for its reply.
 pub type Source<'a> = &'a dyn Fn(CopyRequest) -> Result<CopyReply, Cause>;
@@ -39,6 +43,8 @@ pub type Source<'a> = &'a dyn Fn(CopyRequest) -> Result<CopyReply, Cause>;
 /// The settings with which home stores copies.
 #[derive(Clone, Copy)]
 pub struct Destination<'a> {
+    /// The name of the node that has the volume.
+    pub node: &'a str,
     /// The limits of the node.
     pub guard: &'a Guard,
     /// afield's state directory.
@@ -106,10 +112,28 @@ pub enum Cause {
     )]
     NotGranted(String),
     #[error(
-        "home has files of its own there, so `copy` in afield.toml leaves the directory alone; copying \
-         resumes once you remove those files"
+        "home has built there, as {} shows; they are copied again once you remove home's build",
+        shell_word(.0)
     )]
-    OtherFiles,
+    Built(PathBuf),
+    #[error("afield cannot tell whether home has built there: {}", describe(.0))]
+    MayHaveBuilt(#[source] io::Error),
+    #[error("{} is not a directory at home: move it away", shell_word(.0))]
+    NoDirectory(PathBuf),
+    /// This and the next hold the command that replaces home's file.
+    #[error(
+        "home has its own file there, or has changed the copy, so it may be outdated: move it away, or replace it with `{0}`"
+    )]
+    NoCopy(String),
+    #[error("home keeps a newer version, which another volume may have delivered; to replace it, run `{0}`")]
+    Older(String),
+    #[error("another job is writing it, so home's copy is outdated until that job ends")]
+    Outdated,
+    #[error(
+        "home's file may be outdated, since the version on node {0} could not replace it: run a job there to see why, \
+         or `touch` the file to keep it"
+    )]
+    OutdatedElsewhere(String),
     #[error("{}: {}", .0.display(), describe(.1))]
     State(PathBuf, #[source] io::Error),
     #[error("{} is damaged, or from a newer afield: upgrade afield, or remove that file and the copies", .0.display())]

@@ -2,7 +2,10 @@
 //!
 //! A copy is *untouched* while it has the recorded size and modification time. The record is saved before the files get their
 //! names, and has the old versions too, so an interrupted copy leaves no file that passes for the user's.
-//! `docs/internals/formats.md` describes the file.
+//!
+//! A record is found by the directory's path. If it was written for another directory at that path, or there is none, the
+//! project may have been renamed: the other records are then searched for copies that have left their directory for this one.
+//! `docs/internals/formats.md` describes the files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,136 +14,119 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use afield_link::contents::Hash;
+use afield_link::copies::Entry;
 use afield_linux::atomic_file::{self, Options, TemporaryName};
 use serde::{Deserialize, Serialize};
 
-use super::stage::DRAFT_PREFIX;
+use super::listing::digest_of;
 use super::{Cause, existing};
+use crate::no_follow;
 
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
-/// Maximum number of recorded files, since each job's start examines them all.
-pub(super) const FILES_MAX: usize = 8192;
+/// The extension of a record whose directory has left its path.
+const RETIRED: &str = "old";
 
-/// The number of entries after which a directory counts as having other files.
-const ENTRIES_MAX: usize = 1 << 16;
-
-const SURVEYS_MAX: usize = 16;
 const LOCK_TIME_MAX: Duration = Duration::from_secs(120);
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The ends of the paths at which editors and language servers keep their own files. No build reads those.
-const EDITORS_FILES: [&str; 8] = [
-    ".cache/clangd",
-    ".clangd",
-    ".ccls-cache",
-    ".qtc_clangd",
-    ".cmake/api/v1/query",
-    ".idea",
-    ".vscode",
-    ".DS_Store",
-];
+/// The precisions with which file systems store times. A file may be staged on another one than its directory's.
+const TIME_UNITS_NS: [i64; 6] = [1, 100, 1_000, 1_000_000, 10_000_000, 1_000_000_000];
 
-/// One version of a file that afield has copied.
+/// Seconds and nanoseconds since the epoch.
+pub(super) type Time = (i64, i64);
+
+/// The oldest time that a copy gets. Ninja takes 0 for a missing file.
+pub(super) const OLDEST: Time = (1, 0);
+
+/// Untouched copies, by their paths in the volume.
+pub(super) type Copies = BTreeMap<PathBuf, Version>;
+
+/// One version of a file that afield has copied. Version 1 of the format ends with `digest`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Version {
     pub path: OsString,
     pub bytes: u64,
-    pub modified: (i64, i64),
-    /// `None` if the user has requested the copy.
+    pub modified: Time,
+    /// `None` if only `--copy` has selected the file.
     pub digest: Option<Hash>,
+    /// The node whose volume for this directory had the file.
+    pub node: Option<String>,
+    pub source_modified: Option<Time>,
+    pub source_mode: Option<u32>,
+    /// Whether a job has said that the volume no longer has the file.
+    #[serde(default)]
+    pub has_vanished: bool,
 }
 
 impl Version {
-    pub fn new(path: &Path, status: &Metadata, digest: Option<Hash>) -> Self {
+    /// Describes home's file with this `status` as a copy of `source`.
+    pub fn new(source: &Entry, node: &str, status: &Metadata) -> Self {
         Self {
-            path: path.into(),
+            path: source.path.clone(),
             bytes: status.len(),
             modified: (status.mtime(), status.mtime_nsec()),
-            digest,
+            digest: digest_of(source),
+            node: Some(node.into()),
+            source_modified: Some(source.stamp.modified),
+            source_mode: Some(source.mode),
+            has_vanished: false,
         }
     }
 
-    fn describes(&self, status: &Metadata) -> bool {
+    pub fn describes(&self, status: &Metadata) -> bool {
+        let (seconds, fraction) = self.modified;
+        let is_rounded = |unit: &i64| status.mtime_nsec() == fraction - fraction % unit;
         !status.is_dir()
-            && (self.bytes, self.modified) == (status.len(), (status.mtime(), status.mtime_nsec()))
+            && (self.bytes, seconds) == (status.len(), status.mtime())
+            && TIME_UNITS_NS.iter().any(is_rounded)
     }
 
     pub fn is_untouched(&self, volume: &Path) -> bool {
         let status = volume.join(&self.path).symlink_metadata();
         status.is_ok_and(|status| self.describes(&status))
     }
+
+    /// Returns the latest time at which a job can have written this version.
+    pub fn written(&self, volume: &Path) -> Time {
+        let kept = (self.digest.is_none() && self.modified != OLDEST).then_some(self.modified);
+        self.source_modified.or(kept).unwrap_or_else(|| {
+            let status = volume.join(&self.path).symlink_metadata();
+            status.map_or((i64::MAX, 0), |status| (status.ctime(), status.ctime_nsec()))
+        })
+    }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+/// Returns the hash of a regular file at home, if it can be read.
+pub(super) fn digest_at(path: &Path) -> Option<Hash> {
+    let hash = || {
+        io::Result::Ok(
+            blake3::Hasher::new()
+                .update_reader(no_follow::open(path)?)?
+                .finalize(),
+        )
+    };
+    let hash = hash().inspect_err(|error| tracing::debug!("cannot hash {}: {error}", path.display()));
+    hash.ok().map(Into::into)
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u32,
     directory: OsString,
-    /// Counts the automatic copies that have changed something.
+    /// The directory's inode number and birth time, if it exists.
+    identity: Option<(u64, u64)>,
+    /// Counts the automatic copies that have changed a file for the editor.
     pub generation: u32,
-    /// Whether a job has reported that the directory is left alone.
+    /// Whether a job has reported that home has built in the directory.
     pub is_reported: bool,
     pub files: Vec<Version>,
-}
-
-/// The contents of a directory.
-pub(super) struct Survey {
-    /// Incomplete if it `has_others`.
-    pub copies: BTreeMap<PathBuf, Version>,
-    pub has_others: bool,
-}
-
-/// Returns whether home's `directory` holds any file other than afield's untouched copies and editors' caches, or may do so.
-/// `state` is afield's state directory.
-pub fn has_other_files(directory: &Path, state: &Path) -> bool {
-    let load = || {
-        Record::load(&path_of(directory, state), directory).unwrap_or_else(|cause| {
-            tracing::debug!("no file in {} counts as a copy: {cause}", directory.display());
-            Record::new(directory)
-        })
-    };
-
-    // Without the lock, a file may be that of a copy which has begun since the record was read.
-    let mut record = load();
-    for _ in 0..SURVEYS_MAX {
-        if !record.survey().has_others {
-            return false;
-        }
-        let former = std::mem::replace(&mut record, load());
-        if former.files == record.files {
-            break;
-        }
-    }
-    true
-}
-
-/// Returns whether a file is known to be an untouched copy.
-pub(super) fn is_copy(directory: &Path, member: &Path, state: &Path) -> bool {
-    Record::load(&path_of(directory, state), directory).is_ok_and(|record| {
-        let mut versions = record.files.iter();
-        versions.any(|version| version.path == member && version.is_untouched(directory))
-    })
-}
-
-/// Returns whether a path in a volume belongs to an editor.
-pub(super) fn is_editors(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    let is_swap_file = name.starts_with(b".") && matches!(name, [.., b'.', b's', b'w', _]);
-    // rust-analyzer has these at the top of cargo's directory. Further down, they could be a build's outputs.
-    let top = path.iter().next().unwrap_or_default().as_bytes();
-
-    is_swap_file
-        || name.starts_with(b".#")
-        || top == b"rust-analyzer"
-        || top
-            .strip_prefix(b"flycheck")
-            .is_some_and(|rest| rest.iter().all(u8::is_ascii_digit))
-        || path
-            .ancestors()
-            .any(|above| EDITORS_FILES.iter().any(|known| above.ends_with(known)))
+    /// Home's files that a result could not replace, each with that result's node.
+    #[serde(default)]
+    pub outdated: Vec<Version>,
 }
 
 fn path_of(directory: &Path, state: &Path) -> PathBuf {
@@ -148,78 +134,127 @@ fn path_of(directory: &Path, state: &Path) -> PathBuf {
     state.join("copies").join(&hash.to_hex()[..32])
 }
 
+fn identify(directory: &Path) -> Option<(u64, u64)> {
+    let status = directory.symlink_metadata().ok()?;
+    let birth = status.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH);
+    Some((status.ino(), birth.unwrap_or_default().as_nanos() as u64))
+}
+
 impl Record {
     fn new(directory: &Path) -> Self {
         Self {
             version: VERSION,
             directory: directory.into(),
+            identity: None,
             generation: 0,
             is_reported: false,
             files: Vec::new(),
+            outdated: Vec::new(),
         }
+    }
+
+    /// Reads the record without its lock. If that fails, no file counts as a copy.
+    pub fn peek(directory: &Path, state: &Path) -> Self {
+        let path = path_of(directory, state);
+        let mut record = Self::load(&path, directory).unwrap_or_else(|cause| {
+            tracing::debug!("no file in {} counts as a copy: {cause}", directory.display());
+            Self::new(directory)
+        });
+        if !record.is_current() {
+            record.inherit(&path);
+        }
+        record
+    }
+
+    fn read(path: &Path) -> Result<Option<Self>, Cause> {
+        let parse = |bytes: Vec<u8>| match serde_json::from_slice::<Self>(&bytes) {
+            Ok(record) if (1..=VERSION).contains(&record.version) => Ok(record),
+            _ => Err(Cause::Format(path.into())),
+        };
+        existing(fs::read(path))
+            .map_err(in_state(path))?
+            .map(parse)
+            .transpose()
     }
 
     fn load(path: &Path, directory: &Path) -> Result<Self, Cause> {
-        let Some(bytes) = existing(fs::read(path)).map_err(in_state(path))? else {
-            return Ok(Self::new(directory));
-        };
-        match serde_json::from_slice::<Self>(&bytes) {
-            Ok(record) if record.version == VERSION && record.directory == directory => Ok(record),
-            _ => Err(Cause::Format(path.into())),
+        match Self::read(path)? {
+            Some(record) if record.directory != directory => Err(Cause::Format(path.into())),
+            record => Ok(record.unwrap_or_else(|| Self::new(directory))),
         }
     }
 
-    pub fn survey(&self) -> Survey {
-        let mut copies = BTreeMap::new();
-        let has_others = self.walk(&mut copies).unwrap_or_else(|error| {
-            tracing::debug!("{} may have any files: {error}", self.directory.display());
-            true
-        });
-        Survey { copies, has_others }
+    pub fn directory(&self) -> &Path {
+        self.directory.as_ref()
     }
 
-    /// Collects untouched copies. Returns true at the first other file.
-    fn walk(&self, copies: &mut BTreeMap<PathBuf, Version>) -> io::Result<bool> {
-        let mut versions = BTreeMap::<&Path, Vec<&Version>>::new();
-        for version in &self.files {
-            versions.entry(version.path.as_ref()).or_default().push(version);
-        }
+    /// Returns whether the record was written for the directory that now has its path.
+    fn is_current(&self) -> bool {
+        self.version == VERSION && self.identity == identify(self.directory())
+    }
 
-        let (top, mut pending, mut count) = (Path::new(&self.directory), vec![PathBuf::new()], 0);
-        while let Some(member) = pending.pop() {
-            let path = super::place(top, &member);
-            let Some(status) = existing(path.symlink_metadata())? else {
+    /// Returns the last version of each file that is still in place.
+    pub fn copies(&self) -> Copies {
+        let present = self
+            .files
+            .iter()
+            .filter(|file| file.is_untouched(self.directory()));
+        present
+            .map(|file| (file.path.clone().into(), file.clone()))
+            .collect()
+    }
+
+    /// Adds the copies that have moved here from the directories of the records beside `own`. Returns those of these
+    /// records whose directory is gone.
+    fn inherit(&mut self, own: &Path) -> Vec<PathBuf> {
+        let folder = own.parent().filter(|_| self.directory().exists());
+        let entries = folder.into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let is_other = |path: &PathBuf| path != own && path.extension().is_none_or(|it| it == RETIRED);
+
+        let mut abandoned = Vec::new();
+        for path in entries.map(|entry| entry.path()).filter(is_other) {
+            // A damaged record concerns only its own directory.
+            let Ok(Some(other)) = Self::read(&path) else {
                 continue;
             };
-
-            if !status.is_dir() {
-                let mut known = versions.get(member.as_path()).into_iter().flatten();
-                match known.rfind(|version| version.describes(&status)) {
-                    Some(&version) => copies.insert(member, version.clone()),
-                    None => return Ok(true),
-                };
-                continue;
-            }
-            for entry in existing(path.read_dir())?.into_iter().flatten() {
-                let name = entry?.file_name();
-                let inner = member.join(&name);
-                if !is_editors(&inner) && !name.as_bytes().starts_with(DRAFT_PREFIX.as_bytes()) {
-                    pending.push(inner);
-                }
-
-                count += 1;
-                if count > ENTRIES_MAX {
-                    return Ok(true);
-                }
+            let moved = self.moved_from(&other);
+            if !moved.is_empty() {
+                self.files.splice(..0, moved);
+                self.generation = self.generation.max(other.generation);
+                abandoned.extend((!other.directory().exists()).then_some(path));
             }
         }
-        Ok(false)
+        abandoned
+    }
+
+    fn moved_from(&self, other: &Self) -> Vec<Version> {
+        let (here, there) = (self.directory(), other.directory());
+        if here.file_name() != there.file_name() {
+            return Vec::new();
+        }
+
+        let has_moved = |file: &&Version| {
+            // Many projects have a header with the same size and the same date in 1970.
+            let is_ambiguous = file.modified.1 == 0 && file.digest.is_some();
+            // A file that the user has duplicated is the user's.
+            file.is_untouched(here)
+                && (here == there || !file.is_untouched(there))
+                && (!is_ambiguous || digest_at(&here.join(&file.path)) == file.digest)
+        };
+        // The directory's new path has other volumes, from which the files have not vanished.
+        let inherited = |file: &Version| Version {
+            node: None,
+            has_vanished: true,
+            ..file.clone()
+        };
+        other.files.iter().filter(has_moved).map(inherited).collect()
     }
 }
 
 /// A record that no other copy uses meanwhile.
 pub(super) struct Locked {
     pub record: Record,
+    saved: Record,
     path: PathBuf,
     _lock: File,
 }
@@ -243,11 +278,35 @@ impl Locked {
                 TryLockError::Error(error) => return Err(in_state(folder)(error)),
             }
         }
-        Ok(Self {
-            record: Record::load(&path, directory)?,
+
+        let record = Record::load(&path, directory)?;
+        let mut locked = Self {
+            saved: record.clone(),
+            record,
             path,
             _lock: lock,
-        })
+        };
+        if !locked.record.is_current() {
+            locked.take_over()?;
+        }
+        Ok(locked)
+    }
+
+    /// Makes the record that of the directory which now has its path.
+    fn take_over(&mut self) -> Result<(), Cause> {
+        let retire =
+            |path: &Path| existing(fs::rename(path, path.with_extension(RETIRED))).map_err(in_state(path));
+
+        let abandoned = self.record.inherit(&self.path);
+        // The former directory may have been renamed, and has yet to inherit its copies.
+        if !self.saved.files.is_empty() && self.saved.copies().is_empty() {
+            retire(&self.path)?;
+        }
+        self.record.files = self.record.copies().into_values().collect();
+        self.save()?;
+
+        // They would pass for current if the project got its former name back.
+        abandoned.iter().try_for_each(|path| retire(path).map(drop))
     }
 
     /// Returns a path in the state directory that only the holder of the lock uses.
@@ -255,22 +314,19 @@ impl Locked {
         self.path.with_extension("stage")
     }
 
-    /// Keeps only the last version of each file that is still in place.
-    pub fn prune(&mut self) {
-        let volume = Path::new(&self.record.directory);
-        let present = self
-            .record
-            .files
-            .drain(..)
-            .filter(|file| file.is_untouched(volume));
-        let by_path = BTreeMap::from_iter(present.map(|file| (file.path.clone(), file)));
-        self.record.files = by_path.into_values().collect();
-    }
+    /// Writes the record if it has changed, or if its directory has been created.
+    pub fn save(&mut self) -> Result<(), Cause> {
+        self.record.version = VERSION;
+        self.record.identity = identify(self.record.directory());
+        if self.record == self.saved {
+            return Ok(());
+        }
 
-    pub fn save(&self) -> Result<(), Cause> {
         let options = Options::PLAIN.synced().through(TemporaryName::Reused);
         let write = || atomic_file::replace(&self.path, &serde_json::to_vec(&self.record)?, options);
-        write().map_err(in_state(&self.path))
+        write().map_err(in_state(&self.path))?;
+        self.saved = self.record.clone();
+        Ok(())
     }
 }
 

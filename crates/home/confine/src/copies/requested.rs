@@ -1,25 +1,25 @@
 //! The copies that the user asks for with `--copy`.
 //!
-//! Nothing at home changes until the files of all volumes have been checked and have arrived. A database is known by the
-//! names of its journals, since an encrypted one has no signature.
+//! Nothing at home changes until the files of all volumes have been checked and have arrived.
 
-use std::cell::LazyCell;
-use std::collections::HashSet;
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use afield_link::copies::{Entry, EntryKind, Selection};
-use afield_linux::proc::Census;
-use afield_patterns::{JOURNALS, family_of};
-use rustix::fs::{Access, AtFlags, CWD, StatxFlags, access, makedev, statx};
+use afield_view::notice_history::NoticeHistory;
 
 use super::listing::{Checked, Entries};
-use super::record::{FILES_MAX, Locked, Version, is_copy};
+use super::obstacles::{Obstacles, check_writable, nearest_existing};
+use super::record::{Copies, Locked, Record, Version};
 use super::stage::{Skipped, Stage, draft_name, leave_out};
+use super::survey::note_directory;
 use super::{Cause, CopyError, Destination, Source, at, existing, place};
 use crate::no_follow;
+
+/// The number of files at which a record takes no more from `--copy`, since each job's start examines them all.
+const FILES_MAX: usize = 8192;
 
 /// The result of a copy that has not failed as a whole.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ pub fn copy_requested(
     let mut stages = Vec::new();
     for plan in &mut plans {
         let mut stage = new_stage(home, plan.volume).map_err(at(plan.volume))?;
-        stage.fetch(source, &mut plan.entries, &mut plan.skipped, None)?;
+        stage.fetch(source, &mut plan.entries, &mut plan.skipped)?;
         stages.push(stage);
     }
     // The transfer may have taken hours.
@@ -62,9 +62,12 @@ pub fn copy_requested(
     let mut outcome = Outcome::default();
     for (plan, mut stage) in plans.into_iter().zip(stages) {
         stage.files.retain(|member, _| plan.entries.contains_key(member));
-        let recorded = record(home, plan.volume, &stage);
+        let recorded = record(&plan, &stage);
         stage.install(&plan.entries, |_| true)?;
-        outcome.unrecorded.extend(recorded.err());
+        let saved = recorded.and_then(|mut locked| locked.save());
+        outcome.unrecorded.extend(saved.err());
+        // The next job can then tell whether the directory has been cleaned. This user knows that the volume has files.
+        note_directory(plan.volume, home.node, &NoticeHistory::new(home.state));
 
         let sizes = stage.files.values().map(|file| file.status.len());
         outcome.copied.push(Copied {
@@ -90,35 +93,28 @@ fn new_stage<'a>(home: Destination<'a>, volume: &'a Path) -> io::Result<Stage<'a
     Stage::new(home, volume, parent.join(draft_name()?))
 }
 
-/// Returns the device and inode numbers of the files that the user's processes have open for writing.
-fn written_files() -> HashSet<(u64, u64)> {
-    let census = Census::of_machine(|_| true);
-    let writing = census.references.iter().filter(|open| open.access().writes);
-    // A descriptor may have been closed since, and its file system's server may be down.
-    let statuses =
-        writing.flat_map(|open| statx(CWD, open.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
-    statuses
-        .map(|it| (makedev(it.stx_dev_major, it.stx_dev_minor), it.stx_ino))
-        .collect()
-}
+/// Notes the staged files as afield's. No automatic copy runs until the result is dropped.
+fn record(plan: &Plan, stage: &Stage) -> Result<Locked, Cause> {
+    let mut locked = Locked::open(plan.volume, plan.home.state)?;
+    let copies = locked.record.copies();
 
-fn nearest_existing(path: &Path) -> &Path {
-    let exists = |above: &&Path| above.symlink_metadata().is_ok();
-    path.ancestors().find(exists).unwrap_or(path)
-}
+    // A file that replaces a copy does not count. Of the others, those near the top are the likeliest to be results.
+    let (mut files, mut new): (Vec<_>, Vec<_>) = stage
+        .files
+        .iter()
+        .partition(|(member, _)| copies.contains_key(*member));
+    new.sort_by_cached_key(|(member, _)| member.iter().count());
+    files.extend(new.into_iter().take(FILES_MAX.saturating_sub(copies.len())));
 
-/// Notes the staged files as afield's, if they are few. No automatic copy runs until the result is dropped.
-fn record(home: Destination, volume: &Path, stage: &Stage) -> Result<Locked, Cause> {
-    let mut locked = Locked::open(volume, home.state)?;
-    locked.prune();
-    if locked.record.files.len() + stage.files.len() <= FILES_MAX {
-        let versions = stage
-            .files
-            .iter()
-            .map(|(member, file)| Version::new(member, &file.status, None));
-        locked.record.files.extend(versions);
-        locked.save()?;
-    }
+    let versions = files.into_iter().filter_map(|(member, file)| {
+        Some(Version::new(
+            plan.entries.get(member)?,
+            plan.home.node,
+            &file.status,
+        ))
+    });
+    locked.record.files = copies.into_values().chain(versions).collect();
+    locked.save()?;
     Ok(locked)
 }
 
@@ -140,7 +136,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Self, CopyError> {
         let volume = Path::new(&selection.target);
         home.check_grant(volume, true)?;
-        let listing = Checked::fetch(source, selection).map_err(at(volume))?;
+        let mut listing = Checked::fetch(source, selection).map_err(at(volume))?;
 
         // The match may be in a directory that the node cannot read.
         let mut patterns = selection.patterns.iter().zip(&listing.are_matched);
@@ -150,14 +146,17 @@ impl<'a> Plan<'a> {
             return Err(at(&place(volume, &pattern.text))(Cause::NoMatch));
         }
 
-        let unreadable = listing.unreadable.into_iter();
+        for (member, entry) in std::mem::take(&mut listing.ignore_files) {
+            if listing.may_add(&member) && volume.join(&member).symlink_metadata().is_err() {
+                listing.entries.insert(member, entry);
+            }
+        }
+
         Ok(Self {
             home,
             volume,
+            skipped: listing.skipped(),
             entries: listing.entries,
-            skipped: unreadable
-                .map(|(member, why)| (member, Cause::Node(why)))
-                .collect(),
             replaces_newer,
         })
     }
@@ -166,67 +165,44 @@ impl<'a> Plan<'a> {
     fn check(&mut self) -> Result<(), CopyError> {
         no_follow::directory(nearest_existing(self.volume)).map_err(at(self.volume))?;
 
-        // The writer would continue in a file without a name.
-        let written = LazyCell::new(written_files);
-        let is_open = |member: &Path| {
-            let old = place(self.volume, member).symlink_metadata();
-            old.is_ok_and(|old| written.contains(&(old.dev(), old.ino())))
-        };
-        for (member, entry) in &self.entries {
-            if entry.kind != EntryKind::Directory
-                && let Some(cause) =
-                    (self.mixes_versions(member)).or_else(|| is_open(member).then_some(Cause::OpenAtHome))
-            {
+        let obstacles = Obstacles::new(self.volume);
+        for (member, entry) in self
+            .entries
+            .iter()
+            .filter(|(_, it)| it.kind != EntryKind::Directory)
+        {
+            let checked = obstacles.check_versions(entry, |other| self.entries.contains_key(other));
+            if let Err(cause) = checked.and_then(|()| obstacles.check_writers(member)) {
                 self.skipped.insert(member.clone(), cause);
             }
         }
         leave_out(&mut self.entries, &mut self.skipped);
 
         self.home.check_grants(self.volume, &self.entries)?;
+        let copies = Record::peek(self.volume, self.home.state).copies();
         self.entries.iter().try_for_each(|(member, entry)| {
             let path = &place(self.volume, member);
-            self.check_entry(member, entry, path).map_err(at(path))
+            self.check_entry(entry, path, &copies).map_err(at(path))
         })
     }
 
-    /// Says if copying a file would put a database and a journal of different versions side by side.
-    fn mixes_versions(&self, member: &Path) -> Option<Cause> {
-        let stays = |other: &Path| {
-            let status = self.volume.join(other).symlink_metadata().ok()?;
-            (!status.is_dir() && !self.entries.contains_key(other)).then_some(status)
-        };
-
-        let database = family_of(member);
-        if database != member {
-            return stays(&database).map(|_| Cause::ForeignDatabase(self.volume.join(&database)));
-        }
-        JOURNALS.iter().find_map(|suffix| {
-            let mut journal = member.as_os_str().to_owned();
-            journal.push(suffix);
-            // SQLite may keep an empty rollback journal for good. An empty log belongs to a program that may yet write to it.
-            let is_live = stays(journal.as_ref())?.len() > 0 || *suffix != "-journal";
-            is_live.then(|| Cause::ForeignJournal(self.volume.join(journal)))
-        })
-    }
-
-    fn check_entry(&self, member: &Path, entry: &Entry, path: &Path) -> Result<(), Cause> {
+    fn check_entry(&self, entry: &Entry, path: &Path, copies: &Copies) -> Result<(), Cause> {
         if entry.kind == EntryKind::Device {
             return Err(Cause::Device);
         }
 
-        // A link is younger than its data, which may now take the place of the link's own copy.
         let is_newer = |old: &Metadata| {
             (old.mtime(), old.mtime_nsec()) > entry.stamp.modified
-                && !(old.is_symlink() && is_copy(self.volume, member, self.home.state))
+                && copies.get(Path::new(&entry.path)).is_none_or(|copy| {
+                    // A result has the time of its arrival. A link is younger than its data, which may now take its place.
+                    copy.written(self.volume) > entry.stamp.modified && !old.is_symlink()
+                })
         };
         match existing(path.symlink_metadata())? {
             Some(old) if old.is_dir() != (entry.kind == EntryKind::Directory) => Err(Cause::OtherKind),
             Some(old) if old.is_dir() => Ok(()),
             Some(old) if is_newer(&old) && !self.replaces_newer => Err(Cause::Newer),
-            _ => {
-                let directory = nearest_existing(path.parent().unwrap_or(path));
-                Ok(access(directory, Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from)?)
-            }
+            _ => check_writable(path),
         }
     }
 }

@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::listing::Entries;
+use super::record::Time;
 use super::{Cause, CopyError, Destination, Source, at, place};
 use crate::no_follow;
 
@@ -54,10 +55,11 @@ pub(super) fn draft_name() -> io::Result<String> {
 
 /// Removes the skipped files from `entries`, and with them the other files of the same databases.
 pub(super) fn leave_out(entries: &mut Entries, skipped: &mut Skipped) {
-    let families = BTreeMap::from_iter(skipped.keys().map(|path| (family_of(path), path.clone())));
+    let family = |path: &Path| family_of(path, entries.get(path).map_or(0, |entry| entry.mode));
+    let families = BTreeMap::from_iter(skipped.keys().map(|path| (family(path), path.clone())));
     entries.retain(|path, entry| {
         let other = families
-            .get(&family_of(path))
+            .get(&family_of(path, entry.mode))
             .filter(|_| entry.kind != EntryKind::Directory);
         if let Some(other) = other {
             let name = other.file_name().unwrap_or_default();
@@ -84,13 +86,12 @@ impl<'a> Stage<'a> {
     }
 
     /// Stages all of `entries` but the directories, and moves to `skipped` those that the node cannot deliver. A file gets
-    /// its own modification time, unless `time` is set.
+    /// its own modification time.
     pub fn fetch(
         &mut self,
         source: Source,
         entries: &mut Entries,
         skipped: &mut Skipped,
-        time: Option<(i64, i64)>,
     ) -> Result<(), CopyError> {
         let numbered = entries.values().enumerate();
         let all =
@@ -133,7 +134,7 @@ impl<'a> Stage<'a> {
                 _ => continue,
             };
 
-            let staged = made.and_then(|()| self.finish(entry, path, time));
+            let staged = made.and_then(|()| self.finish(entry, path));
             self.files
                 .insert(member.into(), staged.map_err(at(&place(self.volume, member)))?);
         }
@@ -195,15 +196,25 @@ impl<'a> Stage<'a> {
     }
 
     /// Gives a file its mode and time.
-    fn finish(&self, entry: &Entry, path: &Path, time: Option<(i64, i64)>) -> io::Result<Staged> {
+    fn finish(&self, entry: &Entry, path: &Path) -> io::Result<Staged> {
         if !matches!(entry.kind, EntryKind::Link(_)) {
             fs::set_permissions(path, Permissions::from_mode(self.mode_of(entry)))?;
         }
-        no_follow::set_time(CWD, path.as_os_str(), time.unwrap_or(entry.stamp.modified))?;
+        no_follow::set_time(CWD, path.as_os_str(), entry.stamp.modified)?;
         Ok(Staged {
             path: path.into(),
             status: path.symlink_metadata()?,
         })
+    }
+
+    /// Changes the modification times of the staged files.
+    pub fn set_times(&mut self, time_of: impl Fn(&Path) -> Time) -> Result<(), CopyError> {
+        for (member, file) in &mut self.files {
+            file.status = no_follow::set_time(CWD, file.path.as_os_str(), time_of(member))
+                .and_then(|()| file.path.symlink_metadata())
+                .map_err(at(&place(self.volume, member)))?;
+        }
+        Ok(())
     }
 
     fn mode_of(&self, entry: &Entry) -> u32 {

@@ -5,7 +5,7 @@
 //!
 //! A link stands for its file if a pattern matches the link itself, and in an automatic selection. It stands for its
 //! directory only if a pattern spells it out, so no search runs in a circle. A database's journals are listed with it, but
-//! not with a link to it.
+//! not with a link to it. A `.gitignore` that covers its whole directory is listed too, unless a pattern excludes it by name.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
@@ -19,7 +19,7 @@ use afield_link::copies::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest, Entry, EntryKind, Listing, Part,
     READ_FILES_MAX, Selection, Stamp,
 };
-use afield_patterns::{Effect, Patterns, Position, database_of};
+use afield_patterns::{Effect, IGNORE_FILE, Patterns, Position, database_of, ignores_everything};
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom, openat2, seek};
 use rustix::io::Errno;
 
@@ -32,6 +32,9 @@ const REPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// An upper bound for the encoding of an entry or a part, without its texts and data.
 const OVERHEAD_BYTES: u64 = 512;
+
+/// The part of a `.gitignore` that is examined.
+const IGNORE_BYTES_MAX: u64 = 4096;
 
 /// As in Linux.
 const LINKS_MAX: usize = 40;
@@ -360,8 +363,18 @@ impl Search<'_> {
             let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
 
             let position = self.patterns.enter(&directory.position, &name);
-            let is_selected = self.patterns.selects(&position)
-                || is_file && database_of(name.as_ref()).is_some_and(is_selected_file);
+            let is_journal = || {
+                // The name alone spares most files a `stat`.
+                database_of(name.as_ref(), 0).is_some_and(is_selected_file)
+                    && entry
+                        .metadata()
+                        .is_ok_and(|it| database_of(name.as_ref(), it.mode()).is_some())
+            };
+            let is_ignore_file = || {
+                name == IGNORE_FILE && position.matched().is_empty() && self.ignores_itself(&directory.path)
+            };
+            let is_selected =
+                self.patterns.selects(&position) || is_file && (is_journal() || is_ignore_file());
             if !is_selected && (is_file || !self.patterns.may_select_below(&position)) {
                 continue;
             }
@@ -381,6 +394,20 @@ impl Search<'_> {
 
         children.sort_by(|one, other| other.path.cmp(&one.path));
         Ok(children)
+    }
+
+    /// Returns whether a directory hides all of its files from git. git too disregards a file that it cannot read.
+    fn ignores_itself(&self, directory: &Path) -> bool {
+        let read = || {
+            let (file, mut text) = (self.reader.open(&directory.join(IGNORE_FILE), false)?, Vec::new());
+            if file.metadata()?.is_file() {
+                File::open(pinned(&file))?
+                    .take(IGNORE_BYTES_MAX)
+                    .read_to_end(&mut text)?;
+            }
+            io::Result::Ok(text)
+        };
+        read().is_ok_and(|text| ignores_everything(&text))
     }
 }
 

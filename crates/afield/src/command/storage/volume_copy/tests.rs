@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use afield_confine::copies::{CopyError, copy_changes, has_other_files};
 use afield_devices::Volumes;
@@ -13,6 +15,7 @@ use super::*;
 
 struct Fixture {
     top: tempfile::TempDir,
+    node: &'static str,
     guard: Guard,
     state: PathBuf,
     /// The volume's directory at home, and on the node.
@@ -23,9 +26,22 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::for_target("project/v".as_ref())
+    }
+
+    /// Returns an empty volume of the same home.
+    fn other(&self, node: &'static str, target: &Path) -> Self {
+        Self {
+            node,
+            state: self.state.clone(),
+            ..Self::for_target(target)
+        }
+    }
+
+    fn for_target(target: &Path) -> Self {
         let top = tempfile::tempdir().unwrap();
         let root = top.path().canonicalize().unwrap();
-        let (target, volumes) = (root.join("project/v"), Volumes::new(&root.join("node"), None));
+        let (target, volumes) = (root.join(target), Volumes::new(&root.join("node"), None));
         let path = target.to_str().unwrap();
         let folder = volumes.path().join(&blake3::hash(path.as_bytes()).to_hex()[..32]);
 
@@ -35,6 +51,7 @@ impl Fixture {
         fs::write(folder.join("volume"), format!("afield-volume 1\n{path}")).unwrap();
         Self {
             top,
+            node: "one",
             guard: Guard::default(),
             state: root.join("state"),
             target,
@@ -51,6 +68,7 @@ impl Fixture {
 
     fn home(&self) -> Destination<'_> {
         Destination {
+            node: self.node,
             guard: &self.guard,
             state: &self.state,
             umask: 0o22,
@@ -71,6 +89,28 @@ impl Fixture {
 
     fn serve(&self, request: CopyRequest) -> Result<CopyReply, Cause> {
         Ok(self.volumes.copy(&request).unwrap())
+    }
+
+    /// Copies as at a job's end, and returns the messages.
+    fn end_job(&self, patterns: &[&str]) -> String {
+        let selection = self.selection(patterns, true);
+        let listing = self.volumes.list(&selection, None).unwrap();
+        copy_changes(self.home(), &|request| self.serve(request), &selection, listing).join("\n")
+    }
+
+    fn request(&self, pattern: &str) -> Result<Outcome, CopyError> {
+        let selections = [self.selection(&[pattern], false)];
+        copy_requested(self.home(), &|request| self.serve(request), &selections, false)
+    }
+
+    /// Returns the contents of files at home, with `-` for a missing one.
+    fn at_home(&self, members: &[&str]) -> String {
+        let read = |member| fs::read_to_string(self.target.join(member)).unwrap_or("-".into());
+        Vec::from_iter(members.iter().map(read)).join(" ")
+    }
+
+    fn status(&self, member: &str) -> fs::Metadata {
+        self.target.join(member).metadata().unwrap()
     }
 
     /// Copies `*.h` from a node that sends this listing, and these parts for each read.
@@ -319,4 +359,326 @@ fn an_unchanged_set_asks_nothing_and_a_stale_listing_undoes_nothing() {
     assert!(!has_other_files(&fixture.target, &fixture.state));
     fs::write(fixture.target.join("b.h"), "own").unwrap();
     assert!(has_other_files(&fixture.target, &fixture.state));
+}
+
+fn date(path: &Path, milliseconds: u64) {
+    let time = UNIX_EPOCH + Duration::from_millis(milliseconds);
+    fs::File::open(path).unwrap().set_modified(time).unwrap();
+}
+
+fn chmod(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+#[test]
+fn a_result_is_dated_at_its_arrival_and_a_header_in_1970() {
+    let (fixture, before) = (Fixture::new(), SystemTime::now());
+    let for_editor = [
+        "a.h",
+        "g/b.cpp",
+        "compile_commands.json",
+        "_deps/e/include/Eigen/Dense",
+    ];
+    let results = ["a.csv", "r/app", "include/b.csv"];
+    for member in for_editor.iter().chain(&results) {
+        fixture.write(member, "1");
+        date(&fixture.data.join(member), 1_000_000_000_000);
+    }
+    fs::hard_link(fixture.data.join("a.h"), fixture.data.join("linked.txt")).unwrap();
+
+    assert_eq!(fixture.end_job(&[""]), "");
+    assert!(
+        for_editor
+            .iter()
+            .chain(&["g"])
+            .all(|member| fixture.status(member).mtime() == 2)
+    );
+    assert!(
+        results
+            .iter()
+            .all(|member| fixture.status(member).modified().unwrap() >= before)
+    );
+    assert!(
+        ["r", "", "linked.txt"]
+            .iter()
+            .all(|member| fixture.status(member).mtime() > 1_000_000_000)
+    );
+    assert!(!has_other_files(&fixture.target, &fixture.state));
+}
+
+#[test]
+fn only_a_build_stops_headers_and_nothing_stops_other_results() {
+    let harmless = [
+        ".rustc_info.json",
+        "CACHEDIR.TAG",
+        "notes.txt",
+        "README",
+        "plot.png",
+        ".gitignore",
+    ];
+    let outputs = [
+        "a.o",
+        "libb.a",
+        "app",
+        "Makefile",
+        "CMakeCache.txt",
+        "build.ninja",
+        "own.h",
+    ];
+    for name in harmless.iter().chain(&outputs) {
+        let fixture = Fixture::new();
+        fs::create_dir(&fixture.target).unwrap();
+        fs::write(fixture.target.join(name), "").unwrap();
+        fixture.write("a.h", "h");
+        fixture.write("a.csv", "r");
+
+        let (said, is_output) = (fixture.end_job(&[""]), outputs.contains(name));
+        assert_eq!(said.contains(name), is_output, "{name}: {said}");
+        assert_eq!(
+            fixture.at_home(&["a.h", "a.csv"]),
+            if is_output { "- r" } else { "h r" }
+        );
+        assert_eq!(fixture.end_job(&[""]), "");
+    }
+}
+
+#[test]
+fn an_obstacle_stops_only_its_own_result_and_is_named_each_time() {
+    let fixture = Fixture::new();
+    let members = ["changed", "directory", "file/a", "link/a", "open", "same", "z"];
+    fixture.write("changed", "1");
+    fixture.write("open", "1");
+    fixture.end_job(&[""]);
+    members.iter().for_each(|member| fixture.write(member, "2"));
+    for (member, text) in [("changed", "own"), ("file", "own"), ("same", "2")] {
+        fs::write(fixture.target.join(member), text).unwrap();
+    }
+    fs::create_dir(fixture.target.join("directory")).unwrap();
+    symlink("../../outside", fixture.target.join("link")).unwrap();
+    let _writer = fs::File::options()
+        .append(true)
+        .open(fixture.target.join("open"))
+        .unwrap();
+
+    for _ in 0..2 {
+        let said = fixture.end_job(&[""]);
+        assert_eq!(said.lines().count(), 5, "{said}");
+        assert!(
+            members[..5]
+                .iter()
+                .all(|member| said.contains(&format!("v/{member}: "))),
+            "{said}"
+        );
+        assert_eq!(fixture.at_home(&members), "own - - - 1 2 2");
+    }
+}
+
+#[test]
+fn another_node_removes_nothing_and_brings_nothing_older() {
+    let one = Fixture::new();
+    let two = one.other("two", &one.target);
+    let write = |node: &Fixture, text, seconds: u64| {
+        node.write("a.csv", text);
+        date(&node.data.join("a.csv"), seconds * 1000);
+        node.end_job(&["*.csv"])
+    };
+
+    write(&one, "first", 200);
+    assert_eq!(two.end_job(&["*.csv"]), "");
+    assert!(write(&two, "older", 100).contains("a.csv: home keeps a newer version"));
+    assert!(matches!(two.request("a.csv").unwrap_err().cause, Cause::Newer));
+    assert_eq!(one.at_home(&["a.csv"]), "first");
+
+    assert_eq!(write(&two, "second", 300), "");
+    assert_eq!(write(&one, "second", 500), "");
+    assert_ne!(write(&two, "between", 400), "");
+    assert_eq!(one.at_home(&["a.csv"]), "second");
+
+    // A job may restore an earlier file in its own volume.
+    assert_eq!(write(&one, "restored", 50), "");
+    assert_eq!(one.at_home(&["a.csv"]), "restored");
+}
+
+#[test]
+fn jobs_on_other_nodes_name_an_outdated_result_too() {
+    let one = Fixture::new();
+    let two = one.other("two", &one.target);
+    fs::create_dir(&one.target).unwrap();
+    fs::write(one.target.join("a.csv"), "own").unwrap();
+    one.write("a.csv", "result");
+
+    assert!(one.end_job(&["*"]).contains("a.csv: home has its own file"));
+    for _ in 0..2 {
+        assert!(two.end_job(&["*"]).contains("the version on node one"));
+    }
+    date(&one.target.join("a.csv"), 1000);
+    assert_eq!(two.end_job(&["*"]), "");
+}
+
+#[test]
+fn a_vanished_result_stays_and_is_named_once() {
+    let (fixture, members) = (Fixture::new(), ["a.csv", "a.h", "unselected.txt"]);
+    for _ in 0..2 {
+        members.iter().for_each(|member| fixture.write(member, "1"));
+        assert_eq!(fixture.end_job(&["*"]), "");
+        members
+            .iter()
+            .for_each(|member| fs::remove_file(fixture.data.join(member)).unwrap());
+
+        assert!(fixture.end_job(&["a.*"]).contains("no longer has a.csv;"));
+        assert_eq!(fixture.end_job(&["a.*"]), "");
+        assert_eq!(fixture.at_home(&members), "1 1 1");
+    }
+}
+
+#[test]
+fn only_a_copied_journal_goes_with_its_database() {
+    let (fixture, members) = (Fixture::new(), ["a.db", "a.db-wal"]);
+    members.iter().for_each(|member| fixture.write(member, "1"));
+    // SQLite gives a journal its database's mode.
+    members
+        .iter()
+        .for_each(|member| chmod(&fixture.data.join(member), 0o755));
+    fixture.end_job(&["a.db"]);
+    assert_eq!(fixture.at_home(&members), "1 1");
+
+    fs::remove_file(fixture.data.join("a.db-wal")).unwrap();
+    fixture.write("a.db", "2");
+    assert_eq!(fixture.end_job(&["a.db"]), "");
+    assert_eq!(fixture.at_home(&members), "2 -");
+
+    fs::write(fixture.target.join("a.db-wal"), "own").unwrap();
+    fixture.write("a.db", "3");
+    assert!(fixture.end_job(&["a.db"]).contains("journal of another version"));
+    assert_eq!(fixture.at_home(&members), "2 own");
+}
+
+#[test]
+fn a_program_is_no_journal() {
+    let (fixture, members) = (Fixture::new(), ["bench", "bench-wal"]);
+    members.iter().for_each(|member| fixture.write(member, "1"));
+    chmod(&fixture.data.join("bench-wal"), 0o755);
+    fixture.request("bench").unwrap();
+    assert_eq!(fixture.at_home(&members), "1 -");
+    assert!(fixture.request("bench-wal").unwrap().skipped.is_empty());
+
+    fixture.write("bench", "2");
+    assert_eq!(fixture.end_job(&["bench"]), "");
+    assert_eq!(fixture.at_home(&members), "2 1");
+}
+
+#[test]
+fn a_copy_follows_the_mode_of_its_source() {
+    for member in ["app", "a.h"] {
+        let fixture = Fixture::new();
+        fixture.write(member, "1");
+        chmod(&fixture.data.join(member), 0o644);
+        fixture.end_job(&["*"]);
+        let time = fixture.status(member).modified().unwrap();
+
+        chmod(&fixture.data.join(member), 0o755);
+        assert_eq!(fixture.end_job(&["*"]), "");
+        assert_eq!(fixture.status(member).mode() & 0o777, 0o755);
+        assert_eq!(fixture.status(member).modified().unwrap(), time);
+
+        chmod(&fixture.target.join(member), 0o600);
+        assert_eq!(fixture.end_job(&["*"]), "");
+        assert_eq!(fixture.status(member).mode() & 0o777, 0o600);
+    }
+}
+
+#[test]
+fn both_kinds_of_copy_replace_each_others_files() {
+    let (fixture, members) = (Fixture::new(), ["a.h", "app", "data.csv"]);
+    for text in ["1", "2"] {
+        members.iter().for_each(|member| fixture.write(member, text));
+        assert_eq!(fixture.end_job(&["a*"]), "");
+        assert_eq!(fixture.at_home(&members[..2]), format!("{text} {text}"));
+        fixture.request("").unwrap();
+    }
+
+    fixture.write("a.h", "3");
+    assert_eq!(fixture.end_job(&["a*"]), "");
+    assert!(
+        members[1..]
+            .iter()
+            .all(|member| fixture.status(member).mtime() > 1_000_000_000)
+    );
+}
+
+#[test]
+fn copies_follow_their_project_to_another_name_and_back() {
+    let first = Fixture::new();
+    let project = first.target.parent().unwrap();
+    let (renamed, members) = (project.with_file_name("renamed"), ["a.h", "a.csv"]);
+    let second = first.other("one", &renamed.join("v"));
+    let latin1 = std::ffi::OsStr::from_bytes(b"caf\xe9.csv");
+    let update = |fixture: &Fixture, text: &str| {
+        members.iter().for_each(|member| fixture.write(member, text));
+        fs::write(fixture.data.join(latin1), text).unwrap();
+        assert_eq!(fixture.end_job(&["*"]), "");
+        assert_eq!(fixture.at_home(&members), format!("{text} {text}"));
+        assert_eq!(fs::read_to_string(fixture.target.join(latin1)).unwrap(), text);
+    };
+
+    update(&first, "1");
+    fs::rename(project, &renamed).unwrap();
+    assert!(!has_other_files(&second.target, &second.state));
+    assert_eq!(second.end_job(&["*"]), "");
+    update(&second, "2");
+    fs::rename(&renamed, project).unwrap();
+    update(&first, "3");
+
+    // A new clone takes the path before the renamed project has its next job.
+    fs::rename(project, &renamed).unwrap();
+    fs::create_dir(project).unwrap();
+    update(&first, "4");
+    update(&second, "5");
+}
+
+#[test]
+fn a_record_of_0_6_0_keeps_working() {
+    for is_renamed in [false, true] {
+        let fixture = Fixture::new();
+        let members = ["a.h", "a.csv", "b.csv", "model.pt"];
+        fs::create_dir(&fixture.target).unwrap();
+        for (member, text) in members.iter().zip(["h1\n", "c1\n", "c2\n", "m1\n"]) {
+            fs::write(fixture.target.join(member), text).unwrap();
+            date(&fixture.target.join(member), 2000);
+        }
+        date(&fixture.target.join("model.pt"), 1_700_000_000_500);
+
+        let stored = include_str!(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/stored/copies-0.6.0.json"
+        ));
+        let mut record: serde_json::Value = serde_json::from_str(stored).unwrap();
+        let former = fixture.top.path().join("former/v");
+        let directory = if is_renamed { &former } else { &fixture.target }
+            .as_os_str()
+            .as_bytes();
+        record["directory"]["Unix"] = directory.into();
+        let folder = fixture.state.join("copies");
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(
+            folder.join(&blake3::hash(directory).to_hex()[..32]),
+            record.to_string(),
+        )
+        .unwrap();
+        assert!(!has_other_files(&fixture.target, &fixture.state));
+
+        // That release did not record from which node a result came.
+        fixture.write("a.csv", "older");
+        date(&fixture.data.join("a.csv"), 1_000_000);
+        let said = fixture.end_job(&["*.csv"]);
+        assert!(said.contains("a.csv: home keeps a newer version"), "{said}");
+        assert_eq!(said.contains("no longer has b.csv"), !is_renamed);
+
+        for member in ["a.h", "a.csv", "model.pt"] {
+            fixture.write(member, "new");
+        }
+        assert_eq!(fixture.end_job(&["*"]), "");
+        assert_eq!(fixture.at_home(&members), "new new c2\n new");
+        assert_eq!(fixture.status("a.h").mtime(), 3);
+    }
 }

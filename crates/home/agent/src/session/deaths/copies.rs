@@ -33,9 +33,6 @@ const SILENT_TIME_MAX: Duration = Duration::from_secs(3);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of messages about one volume.
-const PROBLEMS_MAX: usize = 5;
-
 impl Deaths {
     /// Lets the deputy of a job's first process exit once the job's copies are made.
     pub(super) fn dismiss_after_copies(
@@ -107,6 +104,7 @@ impl Copier {
 
     fn copy(&self, copies: &Copies, listings: &Receiver<Listed>) -> Vec<String> {
         let home = Destination {
+            node: self.link.name(),
             guard: self.export.guard(),
             state: &copies.state,
             umask: copies.umask,
@@ -117,24 +115,29 @@ impl Copier {
         let may_have_outputs = |directory: &Path| has_other_files(directory, &copies.state);
         let mut notices = self.deputy.job_record.server_warnings(may_have_outputs);
         for (selection, project) in &copies.selections {
-            let failure = |cause| CopyError {
-                path: Path::new(&selection.target).into(),
-                cause,
+            let target = Path::new(&selection.target);
+            let failure = |cause| {
+                CopyError {
+                    path: target.into(),
+                    cause,
+                }
+                .to_string()
             };
-            let problems = match self.wait(copies, listings) {
+            match self.wait(copies, listings) {
                 // A copy would bring back a project that the user has just removed.
                 Ok(Ok(_)) if !project.exists() => continue,
-                Ok(Ok(listing)) => copy_changes(home, &source, selection, listing),
-                Ok(Err(why)) => vec![failure(Cause::Node(presentable(&why)))],
+                Ok(Ok(listing)) => {
+                    // The copies would conceal that the user has emptied the directory during the job.
+                    if !listing.entries.is_empty() {
+                        notices.extend(self.export.note_copies(target, &copies.state));
+                    }
+                    notices.extend(copy_changes(home, &source, selection, listing));
+                }
+                Ok(Err(why)) => notices.push(failure(Cause::Node(presentable(&why)))),
                 // The next listing would be taken for the wrong selection.
-                Err(cause) => return [notices, vec![failure(cause).to_string()]].concat(),
-            };
-
-            notices.extend(self.export.note_copies(selection.target.as_ref(), &copies.state));
-            notices.extend(problems.iter().take(PROBLEMS_MAX).map(ToString::to_string));
-            if problems.len() > PROBLEMS_MAX {
-                notices.push(format!("cannot copy {} more", problems.len() - PROBLEMS_MAX));
+                Err(cause) => return [notices, vec![failure(cause)]].concat(),
             }
+            notices.extend(self.export.note_copies(target, &copies.state));
         }
         notices
     }

@@ -1,7 +1,7 @@
 //! Tells a starting job which of its volumes are new, were made for another directory, or have outlasted home's.
 //!
 //! A session's volumes are mounted again once a directory above one has been replaced, so only the first job after that,
-//! or after the removal of home's directory, waits for the node.
+//! or after home's directory was removed or emptied, waits for the node.
 //!
 //! A volume records the inode number and birth time of the directory above it. Without birth times, as on
 //! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
@@ -10,13 +10,13 @@
 use std::io;
 use std::path::Path;
 
+use afield_confine::copies::{Cleaning, note_directory};
 use afield_link::resources::{Project, Volume, VolumeRequest};
 use afield_link::wire::presentable;
 use afield_text::{printable, shell_word};
 use afield_view::View;
 use afield_view::notice_history::NoticeHistory;
-use afield_view::volumes::{hidden_directory, is_orphaned, project_of, warning};
-use tracing::debug;
+use afield_view::volumes::{is_orphaned, project_of, warning};
 
 use super::{Export, node_directories, unused_volumes};
 
@@ -42,28 +42,13 @@ impl Export {
         notices
     }
 
-    /// Remembers a directory that a copy may have created. Returns a message if the one before was removed during the job.
+    /// Remembers a directory that a copy may have created or filled. Returns a message if it was cleaned during the job.
     pub(crate) fn note_copies(&self, target: &Path, state: &Path) -> Option<String> {
-        let was_removed = target.exists() && self.note_hidden_directory(target, &NoticeHistory::new(state));
-        was_removed.then(|| not_cleaned(target, self.link.name()))
-    }
-
-    /// Remembers the directory that home now has behind a volume. Returns whether the one before is gone.
-    fn note_hidden_directory(&self, target: &Path, history: &NoticeHistory) -> bool {
-        let compare = || {
-            let current = hidden_directory(target)?.map(|it| format!("{} {}", it.inode, it.birth_ns));
-            let current = Vec::from_iter(current);
-            let subject = format!("behind {} {}", self.link.name(), target.display());
-            let former = history.replace(&subject, &current).map_err(io::Error::other)?;
-            io::Result::Ok(!former.is_empty() && former != current)
-        };
-        compare().unwrap_or_else(|error| {
-            debug!(
-                "cannot tell whether {} has been removed: {error}",
-                target.display()
-            );
-            false
-        })
+        let (node, history) = (self.link.name(), NoticeHistory::new(state));
+        let cleaning = target
+            .exists()
+            .then(|| note_directory(target, node, &history))??;
+        Some(not_cleaned(target, cleaning, node))
     }
 
     fn claim_volumes(&self, history: &NoticeHistory) -> io::Result<Vec<String>> {
@@ -75,10 +60,15 @@ impl Export {
             .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
             .collect::<io::Result<Vec<_>>>()?;
         let targets = claims.iter().map(|(target, _)| target);
-        let removed: Vec<_> = targets
-            .filter(|target| self.note_hidden_directory(target.as_ref(), history))
+        let cleaned: Vec<_> = targets
+            .filter_map(|target| {
+                Some((
+                    target,
+                    note_directory(target.as_ref(), self.link.name(), history)?,
+                ))
+            })
             .collect();
-        if claims.is_empty() || loan.owns_volumes() && removed.is_empty() {
+        if claims.is_empty() || loan.owns_volumes() && cleaned.is_empty() {
             return Ok(Vec::new());
         }
 
@@ -93,8 +83,9 @@ impl Export {
             {
                 Some(volume) => match warning(volume, self.link.name()) {
                     Some(text) => warnings.push(text),
-                    None if removed.contains(&target) && !volume.is_empty => {
-                        news.push(not_cleaned(target.as_ref(), self.link.name()));
+                    None if !volume.is_empty => {
+                        let own = cleaned.iter().filter(|(other, _)| *other == target);
+                        news.extend(own.map(|(_, how)| not_cleaned(target.as_ref(), *how, self.link.name())));
                     }
                     None => {}
                 },
@@ -119,10 +110,14 @@ impl Export {
     }
 }
 
-fn not_cleaned(target: &Path, node: &str) -> String {
+fn not_cleaned(target: &Path, cleaning: Cleaning, node: &str) -> String {
+    let done = match cleaning {
+        Cleaning::Removed => "removed",
+        Cleaning::Emptied => "emptied",
+    };
     let (path, node) = (shell_word(target), shell_word(node.as_ref()));
     printable(&format!(
-        "{path} has been removed at home, but its volume on {node} still has files, which jobs use; \
+        "{path} has been {done} at home, but its volume on {node} still has files, which jobs use; \
          to empty it too, run `afield node volumes {node} --remove {path}`"
     ))
 }
