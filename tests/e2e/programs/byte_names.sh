@@ -1,4 +1,5 @@
 # Runs jobs whose program, directory and options have a name that is not UTF-8. Without $AF, prints what they should.
+. "$HELPERS"
 set -e
 name=$'caf\xe9\n.'
 afield=${AF%% *}
@@ -16,7 +17,7 @@ run --spread -- "./$name" -c "$show"
 script=": > ready; until [ -e go ]; do :; done; $show"
 if [ "$AF" ]; then
     "./$name" -c "$script" &
-    until [ -e ready ]; do sleep 0.01; done
+    await test -e ready
     "$afield" checkpoint $! -o "saved $name" > /dev/null
     kill $!; wait $! || :
     : > go; "$afield" restore "saved $name"; rm "saved $name"

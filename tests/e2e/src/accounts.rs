@@ -1,6 +1,6 @@
 //! The accounts of home and the node. They exist only in a private mount namespace, which each test enters.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,10 +9,15 @@ use std::sync::LazyLock;
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::isolation::{self, RUNTIME_DIRECTORY};
 use crate::{Account, programs, sys};
 
-/// A tmpfs in the private mount namespace, filled by `accounts.sh`.
-const PRIVATE_TMPFS: &str = "/run/afield-e2e";
+/// The first id of the first slot. Each slot has four users.
+const FIRST_ID: u32 = 64100;
+
+/// The first subordinate id of the first slot. Each slot has two ranges, this far apart.
+const FIRST_SUBID: u32 = 300_000;
+const SUBID_DISTANCE: u32 = 100_000;
 
 /// An unprivileged account, whose group has the same name and id.
 #[derive(Clone, Copy)]
@@ -21,27 +26,18 @@ pub(crate) struct User {
     pub id: u32,
 }
 
-/// Home's user and the node's.
-const WITH_SUBIDS: [User; 2] = [
-    User {
-        name: "afield",
-        id: 64123,
-    },
-    User {
-        name: "afield-node",
-        id: 64124,
-    },
-];
-const WITHOUT_SUBIDS: [User; 2] = [
-    User {
-        name: "nosub",
-        id: 64125,
-    },
-    User {
-        name: "nosub-node",
-        id: 64126,
-    },
-];
+fn slot() -> u32 {
+    isolation::slot().expect("a test that runs as root is isolated")
+}
+
+/// Returns home's user and the node's with subordinate ids, then those without. No concurrent test has their ids.
+fn users() -> [User; 4] {
+    let names = ["afield", "afield-node", "nosub", "nosub-node"];
+    std::array::from_fn(|index| User {
+        name: names[index],
+        id: FIRST_ID + 4 * slot() + index as u32,
+    })
+}
 
 /// The accounts of one test. `None` stands for the suite's own.
 #[derive(Clone, Copy, Default)]
@@ -63,9 +59,10 @@ impl Accounts {
         move_into_link_name_space(NAMESPACE.as_fd(), Some(LinkNameSpaceType::Mount)).expect("root may");
         std::env::set_current_dir(directory).expect("the namespace is a copy");
 
+        let users = users().map(Some);
         let [home, node] = match account {
-            Account::User => WITH_SUBIDS.map(Some),
-            Account::NoSubids => WITHOUT_SUBIDS.map(Some),
+            Account::User => [users[0], users[1]],
+            Account::NoSubids => [users[2], users[3]],
             Account::Own | Account::Root => [None; 2],
         };
         Self { home, node }
@@ -76,37 +73,46 @@ impl Accounts {
         let (Some(User { name, .. }), Some(User { id, .. })) = (self.home, self.node) else {
             return "env".to_owned();
         };
-        format!("{PRIVATE_TMPFS}/{name}/setpriv --reuid={id} --regid={id} --keep-groups")
+        format!("{RUNTIME_DIRECTORY}/{name}/setpriv --reuid={id} --regid={id} --keep-groups")
     }
 
-    /// Returns `$SHARED`, a directory for build caches that the tests of one account share.
+    /// Returns `$SHARED`, a directory for build caches that tests share.
     pub fn shared(self) -> PathBuf {
         self.home.map_or_else(programs::cache, |user| {
-            Path::new(PRIVATE_TMPFS).join(user.name).join("cache")
+            Path::new(RUNTIME_DIRECTORY).join(user.name).join("cache")
         })
     }
 
     /// Returns `$RUST`, a path of the Rust toolchain that home's user may read.
     pub fn rust(self) -> PathBuf {
         self.home
-            .map_or_else(toolchain, |_| Path::new(PRIVATE_TMPFS).join("rust"))
+            .map_or_else(toolchain, |_| Path::new(RUNTIME_DIRECTORY).join("rust"))
     }
 }
 
-fn toolchain() -> PathBuf {
+pub(crate) fn toolchain() -> PathBuf {
     Path::new(env!("CARGO")).with_file_name("..")
 }
 
 fn create_namespace() -> File {
     sys::unshare_in_thread(libc::CLONE_NEWNS).expect("root may");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).expect("root may");
-    fs::create_dir_all(PRIVATE_TMPFS).expect("root may");
 
-    let users = WITH_SUBIDS.iter().chain(&WITHOUT_SUBIDS);
+    let ranges = [0, 1].map(|index| FIRST_SUBID + (2 * slot() + index) * SUBID_DISTANCE);
     let status = Command::new("bash")
-        .args(["-euc", include_str!("accounts.sh"), "accounts.sh", PRIVATE_TMPFS])
+        .args([
+            "-euc",
+            include_str!("accounts.sh"),
+            "accounts.sh",
+            RUNTIME_DIRECTORY,
+        ])
         .args([toolchain(), programs::cache()])
-        .args(users.flat_map(|user| [user.name.to_owned(), user.id.to_string()]))
+        .args(ranges.map(|first| first.to_string()))
+        .args(
+            users()
+                .map(|user| [user.name.to_owned(), user.id.to_string()])
+                .concat(),
+        )
         .env("PATH", afield_runner::PATH)
         .status();
     assert!(

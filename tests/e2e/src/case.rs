@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::arena::{Arena, Job};
+use crate::arena::{Arena, Job, with_await};
 use crate::intent::{Intent, STOP_AGENT};
 use crate::run::{Ended, Outcome};
 use crate::{Mode, Place, compare, product, programs, require};
@@ -327,9 +327,11 @@ fn outcome(arena: &mut Arena, case: &Case, is_afield: bool) -> Outcome {
     job.environment.push(("BIN".into(), arena.bin().into()));
     match &case.body {
         Body::Guest { shell, script } => {
+            // Reading the helpers would add to a guest's calls, so both runs do that only on demand.
+            job.environment.push(("BASH_ENV".into(), "".into()));
             job.arguments = prefix;
             job.arguments
-                .extend([(*shell).into(), "-c".into(), script.into()]);
+                .extend([(*shell).into(), "-c".into(), with_await(script.as_ref())]);
         }
         Body::Home { shell, script } => {
             let words: Vec<&str> = prefix.iter().map(|word| word.to_str().unwrap()).collect();

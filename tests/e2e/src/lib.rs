@@ -18,6 +18,7 @@
 //! | environment | meaning |
 //! |---|---|
 //! | `AFIELD_BIN` | the program under test; by default it is built with cargo |
+//! | `TMPDIR` | where the tests' directories are made; an isolated test sees its own as `/tmp` |
 //! | `AFIELD_LOG` | afield's log filter; failed cases show the end of each log |
 //! | `AFIELD_E2E_KEEP` | keep the directories of failed cases and print their paths |
 //! | `AFIELD_E2E_NATIVE` | run each case natively twice, to check that it is deterministic |
@@ -39,6 +40,7 @@ mod arena;
 mod case;
 mod compare;
 mod intent;
+mod isolation;
 pub mod mask;
 mod mode;
 mod network;
@@ -65,13 +67,21 @@ pub use random::Random;
 pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};
 
-/// Returns the runner of the end-to-end tests. Plain `cargo test` runs those in [`Mode::LOOPBACK`].
+/// Returns the runner of the end-to-end tests. Call it first in `main`: in the first process of a test's pid namespace,
+/// it runs that test and does not return.
 pub fn runner() -> Runner {
+    isolation::init();
     Runner {
-        is_basic: |name| name.ends_with("::loopback"),
+        is_basic,
+        spawn: isolation::spawn,
         prepare: || vec![("AFIELD_BIN", product::binary().into())],
         ..Runner::default()
     }
+}
+
+/// Plain `cargo test` runs the tests in [`Mode::LOOPBACK`].
+fn is_basic(name: &str) -> bool {
+    name.ends_with("::loopback")
 }
 
 /// Returns whether [`Arena::prefix`] has `--contain` in the current test. If so, scripts see `$CONTAINED`, also in native runs.

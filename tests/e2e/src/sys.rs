@@ -59,10 +59,10 @@ pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
     unsafe { command.pre_exec(enter) };
 }
 
-/// Gives the calling thread its own root and working directory (`CLONE_FS`) or mounts (`CLONE_NEWNS`).
-pub(crate) fn unshare_in_thread(flag: i32) -> io::Result<()> {
-    assert!([libc::CLONE_FS, libc::CLONE_NEWNS].contains(&flag));
-    check(calls::unshare(flag))
+/// Gives the calling thread its own namespaces, or its own root and working directory (`CLONE_FS`).
+pub(crate) fn unshare_in_thread(flags: i32) -> io::Result<()> {
+    assert_eq!(flags & libc::CLONE_FILES, 0);
+    check(calls::unshare(flags))
 }
 
 fn check(result: i64) -> io::Result<()> {

@@ -32,7 +32,7 @@ pub use afield_runner_macros::test;
 pub use inventory::submit;
 pub use needs::{PATH, find, missing, require, require_fuse, require_namespaces, require_x86_64};
 pub use process::{current_name, skip};
-pub use runner::Runner;
+pub use runner::{Runner, Spawn};
 
 /// Runs the program's tests with the default settings.
 pub fn main() -> ExitCode {

@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use crate::{Suite, Test, time_limit};
+use crate::{Spawn, Suite, Test, time_limit};
 
 /// Names the test that this process runs. A test that executes its own program thus runs again there.
 const TEST_VARIABLE: &str = "AFIELD_TEST_NAME";
@@ -21,6 +21,9 @@ const SKIP_STATUS: u8 = 77;
 
 /// Precedes the reason in the output of such a test.
 const SKIP_PREFIX: &str = "the test is skipped: ";
+
+/// How long a killed test may take to end.
+const KILL_SECONDS: i64 = 30;
 
 /// Not the payload of the unwinding, which a test could catch, or lose when it joins a thread.
 static SKIP_REASON: OnceLock<String> = OnceLock::new();
@@ -32,17 +35,22 @@ pub(crate) enum Verdict {
 }
 
 /// Runs `test` in a child process. Returns the verdict and the test's output.
-pub(crate) fn run_child(test: &Test, environment: &[(&str, OsString)]) -> io::Result<(Verdict, String)> {
+pub(crate) fn run_child(
+    test: &Test,
+    environment: &[(&str, OsString)],
+    spawn: Spawn,
+) -> io::Result<(Verdict, String)> {
     // A pipe would not end if the test left a daemon behind.
     let mut log = File::from(memfd_create("test-output", MemfdFlags::CLOEXEC)?);
     fcntl_setfl(&log, OFlags::APPEND)?;
-    let mut child = Command::new(std::env::current_exe()?)
+    let mut command = Command::new(std::env::current_exe()?);
+    command
         .env(TEST_VARIABLE, test.name())
         .envs(environment.iter().cloned())
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
-        .stderr(log.try_clone()?)
-        .spawn()?;
+        .stderr(log.try_clone()?);
+    let (mut child, _resources) = spawn(test.name(), &mut command)?;
 
     let seconds = if Suite::current() == Suite::Long {
         3600
@@ -55,8 +63,10 @@ pub(crate) fn run_child(test: &Test, environment: &[(&str, OsString)]) -> io::Re
     let is_in_time = exits_within(&child, seconds)?;
     if !is_in_time {
         child.kill()?;
+        // The first process of a pid namespace outlives all others, even one that is stuck in the kernel.
+        exits_within(&child, KILL_SECONDS)?;
     }
-    let status = child.wait()?;
+    let status = child.try_wait()?.filter(|_| is_in_time);
 
     let mut output = Vec::new();
     log.rewind()?;
@@ -64,11 +74,13 @@ pub(crate) fn run_child(test: &Test, environment: &[(&str, OsString)]) -> io::Re
     let output = String::from_utf8_lossy(&output).into_owned();
 
     let reason = output.lines().find_map(|line| line.strip_prefix(SKIP_PREFIX));
-    let verdict = match reason {
-        _ if !is_in_time => Verdict::Failed(format!("timed out after {seconds} s")),
-        _ if status.success() => Verdict::Passed,
-        Some(reason) if status.code() == Some(SKIP_STATUS.into()) => Verdict::Ignored(reason.to_owned()),
-        _ => Verdict::Failed(status.to_string()),
+    let verdict = match (status, reason) {
+        (None, _) => Verdict::Failed(format!("timed out after {seconds} s")),
+        (Some(status), _) if status.success() => Verdict::Passed,
+        (Some(status), Some(reason)) if status.code() == Some(SKIP_STATUS.into()) => {
+            Verdict::Ignored(reason.to_owned())
+        }
+        (Some(status), _) => Verdict::Failed(status.to_string()),
     };
     Ok((verdict, output))
 }

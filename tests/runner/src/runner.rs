@@ -1,7 +1,9 @@
 //! Selects a program's tests, runs them concurrently, and reports on them.
 
+use std::any::Any;
 use std::ffi::OsString;
-use std::process::ExitCode;
+use std::io;
+use std::process::{Child, Command, ExitCode};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -11,6 +13,9 @@ use clap::Parser as _;
 use crate::options::Options;
 use crate::process::{self, Verdict};
 use crate::{CONTAINED, Suite, Test};
+
+/// Starts the process of the test of this name. The second result is dropped once that process has ended.
+pub type Spawn = fn(&str, &mut Command) -> io::Result<(Child, Box<dyn Any>)>;
 
 /// The settings of a test program.
 pub struct Runner {
@@ -22,6 +27,7 @@ pub struct Runner {
     pub is_also_contained: fn(&str) -> bool,
     /// Called once if any test is selected. Returns variables for the tests' environment.
     pub prepare: fn() -> Vec<(&'static str, OsString)>,
+    pub spawn: Spawn,
 }
 
 impl Default for Runner {
@@ -31,6 +37,7 @@ impl Default for Runner {
             is_basic: |_| true,
             is_also_contained: |_| false,
             prepare: Vec::new,
+            spawn: |_, command| Ok((command.spawn()?, Box::new(()))),
         }
     }
 }
@@ -108,7 +115,7 @@ impl Runner {
         let (next, tally) = (AtomicUsize::new(0), Mutex::new(Tally::default()));
         let work = || {
             while let Some(test) = tests.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let verdict = run_and_report(test, options, &environment);
+                let verdict = run_and_report(test, options, &environment, self.spawn);
                 let mut tally = tally.lock().expect("counting does not panic");
                 match verdict {
                     Verdict::Passed => tally.passed += 1,
@@ -128,11 +135,11 @@ impl Runner {
     }
 }
 
-fn run_and_report(test: &Test, options: &Options, environment: &[(&str, OsString)]) -> Verdict {
+fn run_and_report(test: &Test, options: &Options, environment: &[(&str, OsString)], spawn: Spawn) -> Verdict {
     let start = Instant::now();
     let (verdict, output) = match options.reason_to_ignore(test) {
         Some(reason) => (Verdict::Ignored(reason.to_owned()), String::new()),
-        None => process::run_child(test, environment)
+        None => process::run_child(test, environment, spawn)
             .unwrap_or_else(|error| (Verdict::Failed(format!("cannot run it: {error}")), String::new())),
     };
 

@@ -18,7 +18,7 @@ list_plaintext() { for as in "" "$AS_NODE"; do $as grep -rlsD skip 'confidential
 
 # Runs a scenario where it can mount file systems, with an agent of its own. Its embedded node has the same user.
 with_mounts() {
-    AS_NODE=env unshare -rm bash -euc "$(declare -f; declare -p afield); trap '$afield agent stop > /dev/null' EXIT; $1"
+    AS_NODE=env BASH_ENV=$HELPERS unshare -rm bash -euc "$(declare -f; declare -p afield); trap '$afield agent stop > /dev/null' EXIT; $1"
 }
 
 renames_and_links() {

@@ -1,6 +1,5 @@
 # Scenarios for `afield changes`, one function each. A scenario that passes prints nothing.
 
-equal() { [ "$1" = "$2" ] || { echo "expected '$2', found '$1'"; false; }; }
 said() { grep -q -- "$1" ~/messages || { cat ~/messages; false; }; }
 files() { find . -type d -printf '%p %i %M\n' -o -printf '%p %i %M %n %T@ ' -exec cksum {} \; | sort; }
 contents() { grep -r . "$@" | sort | xargs; }
@@ -116,7 +115,7 @@ a_lapsed_lease_is_reported() {
 a_writer_waits_for_a_rewrite() {
     stop_a_rewrite
     echo late >> link &
-    until grep -q BREAKING /proc/"$pid"/fdinfo/* || ! kill -0 $! 2> /dev/null; do sleep 0.02; done
+    await eval 'grep -q BREAKING /proc/"$pid"/fdinfo/* || ! kill -0 $! 2> /dev/null'
     kill -CONT "$pid"; wait $!; equal "$(grep -c 'exited with 0' <&3)" 1
     equal "$(xargs < file)" 'new late'
 }
@@ -163,7 +162,7 @@ plain_renames_suffice() {
 # small_disk DIRECTORY: mounts 1 MiB there, and runs the function `inside` with the embedded node.
 small_disk() {
     mkdir "$1"
-    unshare -Urm bash -eEuc "$(declare -f; declare -p afield LAYERS; trap -p ERR)
+    BASH_ENV=$HELPERS unshare -Urm bash -euc "$(declare -f; declare -p afield LAYERS)
         AF='$afield run --' XDG_CONFIG_HOME=~/unconfigured; trap '$afield agent stop &> /dev/null' EXIT
         mount -t tmpfs -o size=1m none $1; inside"
 }

@@ -1,9 +1,8 @@
-set -eEu
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2; cat err >&2' ERR
+set -eu
+on_failure='cat err'
 : > err
 
-expect() { diff <(echo "$1") <(echo "$2") >&2; }
-await() { until "$@"; do kill -0 $pid; sleep 0.02; done; }
+expect() { equal "$@"; }
 
 # start OPTION...: starts a job on `node` that sums the numbers that `add` gives it. Its state is a variable and the
 # offset of its output. It polls without `sleep`, so that it stays a single process.

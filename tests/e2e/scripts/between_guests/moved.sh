@@ -1,7 +1,7 @@
 $AF python3 memory.py hold > held &
 pid=$!
 afield=${AF%% *}
-reach() { until [ -e "step$1" ]; do sleep 0.02; done; }
+reach() { await test -e "step$1"; }
 
 reach 1
 [ -z "$AF" ] || $afield move $pid node2 > /dev/null

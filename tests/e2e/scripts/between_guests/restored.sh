@@ -2,7 +2,7 @@ $AF python3 memory.py hold > held &
 pid=$!
 afield=${AF%% *}
 
-until [ -e step1 ]; do sleep 0.02; done
+await test -e step1
 if [ -n "$AF" ]; then
     $afield checkpoint $pid --exit -o "$TMPDIR/saved" > /dev/null 2>&1
     wait $pid 2> /dev/null

@@ -1,7 +1,7 @@
 $AF python3 -S stream.py &
 afield=${AF%% *}
 
-until [ -s pids ]; do sleep 0.02; done
+await test -s pids
 read -r writer reader < pids
 if [ -n "$AF" ]; then
     $afield move "$reader" node2 > /dev/null

@@ -6,11 +6,10 @@ install -D $(command -v afield) cache/afield/node-$(sha256sum < $(command -v afi
 printf '#!/bin/sh\necho $$ > "$HOME/bridge"\nexec /bin/sh "$@"\n' > tools/sh
 chmod +x tools/sh
 
-await() { until "$@"; do sleep 0.05; done; }
 run() { afield run --on $URL "$@" < /dev/null; }
 agent() { afield agent status | sed -n 's/^agent \([0-9]*\) .*/\1/p'; }
 has_no_agent() { [ -z "$(agent)" ]; }
-has_nodes() { [ $(afield agent status | grep -c '^node ') = $1 ]; }
+has_nodes() { [ $(checked afield agent status | grep -c '^node ') = $1 ]; }
 count() { grep -c "$1" "$(readlink /proc/$(agent)/fd/2)" || :; }
 has_rested() { [ $(count 'session rests') -ge $1 ]; }
 logins() { grep -c 'Accepted publickey' sshd.log; }

@@ -1,6 +1,5 @@
 set -ex
 export AFIELD_LINK_GRACE_SECONDS=600
-await() { until "$@"; do kill -0 $job; sleep 0.1; done; }
 cut_link() { kill -KILL $(cat bridge); }
 # The job reads a file that its node has not cached.
 answers() { seq $1 100000 > next; mv next ask$1; await grep -qx "$(cksum < ask$1)" out; }
@@ -44,5 +43,5 @@ log_in
 await logs_in_anew
 rm elsewhere
 : > ask4
-until [ $(wc -l < out) = 4 ]; do log_in; sleep 0.1; done
+await eval '[ $(wc -l < out) = 4 ] || { log_in; false; }'
 wait $job

@@ -26,4 +26,4 @@ fails env SSH_ASKPASS_REQUIRE=force SSH_ASKPASS=true afield run --on ssh://inner
 # The user's own program may still answer.
 echo '  NumberOfPasswordPrompts 1' >> config
 SSH_ASKPASS_REQUIRE=force SSH_ASKPASS=echo afield run --on ssh://inner true 2>&1 | grep 'Permission denied'
-until grep 'Failed password' sshd.log; do sleep 0.05; done
+await grep 'Failed password' sshd.log

@@ -7,7 +7,7 @@ for id in 1 2; do
 done
 
 # Both launchers lead to this machine and account.
-[ "$(afield agent status | grep -c '^agent')" = 2 ]
+[ "$(checked afield agent status | grep -c '^agent')" = 2 ]
 [ "$(cut -d ' ' -f 2 account/afield/node-*/daemon | sort -u | wc -l)" = 2 ]
 for id in '' 1 3; do
     export SLURM_JOB_ID=$id

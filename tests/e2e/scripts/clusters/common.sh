@@ -3,16 +3,6 @@ W=$PWD
 export AFIELD_CONFIG=$W/config.toml
 trap 'status=$?; cd /; afield agent stop --force; [ ! -d $W/shared ] || fusermount3 -uz $W/shared; exit $status' EXIT
 
-# await COMMAND...: waits until the command succeeds.
-await() {
-    local - deadline=$((SECONDS + 60))
-    set +x
-    until "$@"; do
-        [ $SECONDS -lt $deadline ]
-        sleep 0.02
-    done
-}
-
 # launcher [LINE...]: saves the node `cluster` with these lines. Its command notes each request in `requests`, and its pid
 # in `task.INSTANCE`. It waits while `queued` exists, and runs `prolog` before it gives a shell.
 launcher() {

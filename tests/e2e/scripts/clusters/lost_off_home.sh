@@ -16,4 +16,4 @@ await requested 2
 rm queued
 wait $job
 [ -e a.o ]
-[ "$(afield log | grep -c " start .* on cluster.*gcc -c")" = 2 ]
+[ "$(checked afield log | grep -c " start .* on cluster.*gcc -c")" = 2 ]

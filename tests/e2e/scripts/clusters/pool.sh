@@ -1,7 +1,7 @@
 launcher 'count = 3' 'idle_seconds = 2'
 sed -i s/priority=normal/priority=normal,cpus=1/ config.toml
 mkfifo start finish
-nodes() { [ "$(afield agent status | grep -c '^node cluster')" = $1 ]; }
+nodes() { [ "$(checked afield agent status | grep -c '^node cluster')" = $1 ]; }
 
 afield run --spread -- bash -c '
     read line < start

@@ -1,5 +1,5 @@
 python3 opener.py &
-until [ -e up ]; do sleep 0.01; done
+await test -e up
 for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done
 kill $!
 wait

@@ -15,14 +15,14 @@ rm -f n
         fi
         sleep 0.05
     done' > out) &
-until [ -s pid ]; do sleep 0.02; done
+await test -s pid
 for i in 2 3 4; do
     echo $i > n
     mv n f
     echo more >> d/g
     touch d/n$i
     kill -USR1 $(cat pid)
-    until [ $(grep -c looked out) = $((i - 1)) ]; do sleep 0.02; done
+    await eval '[ $(grep -c looked out) = $((i - 1)) ]'
 done
 touch stop
 wait

@@ -26,6 +26,6 @@ else:
         )
 END
 python3 s.py home &
-until [ -S sock ]; do sleep 0.02; done
+await test -S sock
 $AF python3 s.py guest
 wait

@@ -1,5 +1,6 @@
 # Only nscd knows the user `cached` and home's name. Its socket exists in a private mount namespace, which has its own agent.
 unshare -m sh -e <<'END'
+. "$HELPERS"
 mkdir run
 mount -t tmpfs none run
 mkdir run/nscd run/afield-e2e
@@ -14,7 +15,7 @@ for table in passwd hosts; do
 done
 unshare -m sh -ec 'for file in passwd hosts nsswitch.conf; do mount --bind /run/$file /etc/$file; done; exec nscd -F -f /run/nscd.conf' &
 trap 'kill $!; wait' EXIT
-until id -u cached 2> /dev/null; do sleep 0.02; done
+await id -u cached 2> /dev/null
 
 $AF sh -ec 'id -u cached; getent ahostsv4 $(uname -n) | cut -d" " -f1' < /dev/null
 eval $STOP_AGENT

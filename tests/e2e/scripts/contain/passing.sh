@@ -7,7 +7,7 @@ client = listener.accept()[0]
 source, target = socket.recv_fds(client, 1, 2)[1]
 with open(target, "wb") as output:
     output.write(open(source, "rb").read())' &
-until [ -e ready ]; do sleep 0.02; done
+await test -e ready
 
 seq 100000 | $AF python3 -Sc '
 import socket

@@ -1,11 +1,8 @@
 # What only a contained job does. Each function is a test, which runs at home with a node named $node.
-trap 'echo "line $LINENO: $BASH_COMMAND" >&2' ERR
-set -Eo pipefail
+set -o pipefail
 
 run() { afield run --on "$node" --contain "$@"; }
 start() { afield run --on "$node" --contain "$@" & job=$!; }
-equal() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'" >&2; return 1; }; }
-await() { until "$@"; do sleep 0.02; done; }
 # With AFIELD_E2E_SHARED, one more job runs throughout.
 jobs_json() { afield ps --json | python3 -Sc 'import json, sys; print(json.dumps([it for it in json.load(sys.stdin) if "# neighbour" not in it["command"]]))'; }
 is_idle() { [ "$(jobs_json)" = '[]' ]; }

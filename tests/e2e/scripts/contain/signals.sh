@@ -1,4 +1,3 @@
-await() { until "$@"; do sleep 0.02; done; }
 is_stopped() { grep -q '^State:.T' /proc/$1/status; }
 
 $AF sh -c 'trap "echo caught; exit 7" USR1; : > a; while :; do sleep 0.02; done' &

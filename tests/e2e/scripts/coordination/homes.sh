@@ -8,7 +8,7 @@ for node in 1 2 3; do
     done
     $(as $node) $AFIELD node --share --listen 127.0.0.1:0 > node$node &
     eval node$node=$!
-    until grep -q listening node$node; do sleep 0.01; done
+    await grep -q listening node$node
     for home in a b; do
         $(as $home) $AFIELD trust add n$node $(sed -n 's/^listening on //p' node$node) $($(as $node) \
             $AFIELD key --fingerprint) > /dev/null

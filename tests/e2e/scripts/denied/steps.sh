@@ -8,10 +8,10 @@ node=(env {HOME,XDG_CONFIG_HOME,XDG_CACHE_HOME}="$PWD/n" AFIELD_RUNTIME_DIR="$PW
 trap 'afield agent stop --force >&2; kill $(jobs -p); wait' EXIT
 exec < /dev/null
 
-# await PID COMMAND...: fails if the process ends before the command succeeds.
-await() { until "${@:2}"; do kill -0 "$1" 2> /dev/null || return; sleep 0.02; done; }
+# writes PID PATTERN FILE: fails if the process ends before the file has such a line.
+writes() { await eval "grep -qs '$2' $3 || ! kill -0 $1 2> /dev/null"; grep -qs "$2" "$3"; }
 ask() { "${home[@]}" afield "$@" >> said 2>&1; }
-begin() { "${home[@]}" "$@" two_logs > log 2>&1 & job=$!; await $job grep -qs 'line 21' log; }
+begin() { "${home[@]}" "$@" two_logs > log 2>&1 & job=$!; writes $job 'line 21' log; }
 is_right() { grep -av '^afield: ' log | cat - data | cmp -s expected -; }
 finish() { touch go; wait $job; status=$?; }
 doctor() {
@@ -47,7 +47,7 @@ touch go
 "${node[@]}" afield trust admit "$(afield key --fingerprint)" home --options priority=normal >&2
 key=$("${node[@]}" afield key --fingerprint)
 "${node[@]}" "${there[@]}" afield node --listen 127.0.0.1:0 > listening 2>&1 &
-await $! grep -qs '^listening on ' listening || { echo "node refused $(tr '\n' ' ' < listening)"; doctor; exit; }
+writes $! '^listening on ' listening || { echo "node refused $(tr '\n' ' ' < listening)"; doctor; exit; }
 afield trust add big "$(sed -n 's/^listening on //p' listening)" "$key" >&2
 afield agent stop --force >&2
 

@@ -1,15 +1,10 @@
 # Scenarios for drains, freezing, preemption and memory pressure: `bash scheduling.sh FUNCTION`, in an empty
 # directory, with `afield` and `holder` on the path. A scenario fails at its first failing command.
-set -eE
+set -e
 declare -A pid node
-trap '{ echo "failed at line $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND"; afield ps; afield queue; afield log | tail -n 80; } >&2' ERR
-trap 'set +e; trap - ERR; exec 2> /dev/null; afield agent stop --force; kill -9 $(jobs -p); wait' EXIT
+on_failure='afield ps; afield queue; afield log | tail -n 80'
+trap 'set +e; exec 2> /dev/null; afield agent stop --force; kill -9 $(jobs -p); wait' EXIT
 
-await() {
-    local deadline=$((SECONDS + 60))
-    until "$@"; do ((SECONDS < deadline)); sleep 0.05; done
-}
-not() { ! "$@"; }
 fails_with() {
     local text=$1; shift
     not "$@" 2> error

@@ -18,4 +18,4 @@ for directory in old-on new-on old-spread new-spread old-contained new-contained
     wait $second
     "$@" check
 done
-test $(afield log | grep -E ' start +[0-9]+ on ' | grep -c rival) = 12
+test $(checked afield log | grep -E ' start +[0-9]+ on ' | grep -c rival) = 12

@@ -2,11 +2,11 @@
 set -e
 echo first > log
 $AF tail ---disable-inotify -s 0.01 --max-unchanged-stats=0 -F log > out &
-until grep -qs first out; do sleep 0.02; done
+await grep -qs first out
 [ -z "$AF" ] || ${AF%% *} move $! home > /dev/null
 for line in second third; do
     echo $line >> log
-    until grep -q $line out; do sleep 0.02; done
+    await grep -q $line out
 done
 kill $!
 cat out

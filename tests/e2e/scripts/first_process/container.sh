@@ -6,7 +6,7 @@ echo "status $?"
 
 # A container is stopped by a signal to its first process.
 $contain bash -c 'trap "echo stopping; exit 3" TERM; : > ready; while :; do sleep 0.02; done' &
-until [ -e ready ]; do sleep 0.02; done
+await test -e ready
 kill "$(pgrep -P $!)"
 wait $!
 echo "status $?"

@@ -1,6 +1,6 @@
 # Checkpoints family.py, whose child lists the directory d through the inherited descriptor 9.
 mkdir d
-start() { "$@" < /dev/null > out 2> errors & until [ -L child ]; do sleep 0.02; done; }
+start() { "$@" < /dev/null > out 2> errors & await test -L child; }
 move_child() { afield move $(readlink child) node > why; }
 save() { afield checkpoint --exit -o image $! > why 2>&1 || cat why; wait $! 2> /dev/null || touch go; }
 # At home, and then on a node.

@@ -1,7 +1,7 @@
 # Checkpoints a command. Prints the loss that afield names, its status if it fails, and the command's output.
 save() {
     "$@" < /dev/null > out 2> errors &
-    until [ -e ready -o -s errors ]; do sleep 0.02; done
+    await test -e ready -o -s errors
     afield checkpoint -o image $! 2>&1 | grep -oE 'multicast|packet filter' || echo $?
     touch go; wait $!; cat out errors; : > out
 }

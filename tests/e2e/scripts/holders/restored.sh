@@ -4,7 +4,7 @@
 save() {
     touch go; python3 restored.py $1 9< /usr > native; rm go ready
     { "${@:2}" python3 restored.py $1 < /dev/null > out 2> errors & } 9< /usr
-    until [ -e ready ]; do sleep 0.02; done
+    await test -e ready
     afield checkpoint --exit -o image $! > why 2>&1 || cat why
     wait $! 2> /dev/null || touch go
 }

@@ -1,7 +1,7 @@
 mkfifo p
 $AF bash -c 'echo another > /proc/$$/comm; cat /proc/$$/comm; echo ready; exec 3<>p; read <&3' > out &
 S=$!
-until grep -qs ready out; do sleep 0.01; done
+await grep -qs ready out
 for i in $(seq 100); do
     grep -qx another /proc/$S/comm && echo renamed && break
     sleep 0.1

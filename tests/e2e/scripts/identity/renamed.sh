@@ -1,6 +1,6 @@
 $AF perl -e '$| = 1; $0 = "another name"; print "ready\n"; sleep 100' > out &
 S=$!
-until grep -qs ready out; do sleep 0.01; done
+await grep -qs ready out
 cat /proc/$S/comm
 for i in $(seq 100); do
     [ "$(tr -d '\0' < /proc/$S/cmdline)" = 'another name' ] && echo renamed && break

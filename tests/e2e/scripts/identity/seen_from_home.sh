@@ -1,6 +1,6 @@
 $AF sleep 100 < /dev/null &
 S=$!
-until [ "$(cut -d' ' -f2,3 /proc/$S/stat)" = '(sleep) S' ]; do sleep 0.01; done
+await grep -q '^[0-9]* (sleep) S ' /proc/$S/stat
 while
     shown=$(ps -o comm,args,stat,nice -p $S)
     [[ $shown = *' '[RD]* ]]

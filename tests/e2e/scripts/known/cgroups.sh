@@ -22,4 +22,4 @@ rmdir $top/b; say "$look"
 mkdir $top/b; rmdir $top/a; say "$look"
 exec 3>&- 4<&-; wait
 rmdir $top/b
-until rmdir $top/c $top 2> /dev/null; do sleep 0.05; done
+await rmdir $top/c $top 2> /dev/null

@@ -8,7 +8,7 @@ for name in big lab1 lab2; do
     printf '[node.%s]\naddress = "ssh://%s"\noptions = "priority=normal"\n' $name $name
 done >$config
 afield doctor | grep 'trusted nodes: big, lab1, lab2$'
-test "$(afield nodes --timeout 100 'lab[1,2]' | awk '$2 == "open" { print $1 }' | xargs)" = 'lab1 lab2'
+test "$(checked afield nodes --timeout 100 'lab[1,2]' | awk '$2 == "open" { print $1 }' | xargs)" = 'lab1 lab2'
 afield run --spread --on 'lab[1,2],lab1' true
 
 for option in --stay --queue '--device /dev/zero:/dev/other'; do

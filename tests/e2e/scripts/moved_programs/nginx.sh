@@ -5,7 +5,7 @@ echo "daemon off; worker_processes 2; pid state/pid; error_log state/log; events
             uwsgi_temp_path state/4; scgi_temp_path state/5; server { listen 127.0.0.1:$PORT; root www; keepalive_requests 1000000; } }" > conf
 $AF nginx -p $PWD -e state/log -c conf &
 p=$!
-until curl -so state/got 127.0.0.1:$PORT/small; do sleep 0.05; done
+await curl -so state/got 127.0.0.1:$PORT/small
 python3 clients.py &
 c=$!
 wander --tree

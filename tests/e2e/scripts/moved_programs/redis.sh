@@ -1,6 +1,6 @@
 $AF redis-server --port $PORT --save '' --appendonly yes > log 2>&1 &
 p=$!
-until redis-cli -p $PORT ping > log2 2>&1; do sleep 0.05; done
+await eval 'redis-cli -p $PORT ping > log2 2>&1'
 python3 clients.py &
 c=$!
 wander

@@ -1,5 +1,5 @@
 python3 peer.py &
-while ! [ -s port ]; do sleep 0.01; done
+await test -s port
 $AF python3 guest.py $(cat port)
 s=$?
 wait

@@ -1,6 +1,6 @@
 $AF sleep 100 &
 p=$!
-until [ "$(cat /proc/$p/comm)" = sleep ]; do sleep 0.01; done
+await eval '[ "$(cat /proc/$p/comm)" = sleep ]'
 $BIN/descriptors_of_processes $p
 wait $p
 echo $?

@@ -1,6 +1,6 @@
 $BIN/senders take > out &
 p=$!
-until [ -s out ]; do sleep 0.01; done
+await test -s out
 $AF $BIN/senders send $p
 wait $p
 echo $?

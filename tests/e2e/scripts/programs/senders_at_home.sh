@@ -1,6 +1,6 @@
 $AF $BIN/senders take > out &
 p=$!
-until [ -s out ]; do sleep 0.01; done
+await test -s out
 $BIN/senders send $p
 wait $p
 echo $?

@@ -1,17 +1,17 @@
 mkfifo go
 $AF sh -c 'echo > up; read x < go; test -d d; test -e d/none' &
 j=$!
-until [ -e up ]; do sleep 0.01; done
+await test -e up
 mkdir d
 inotifywait -q -m --format '%e %f' d > out &
 p=$!
-until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done
+await eval 'grep -qs inotify /proc/$p/fdinfo/*'
 echo x > d/a
 echo > go
 wait $j
 mkdir d/z
 rmdir d/z
-until grep -qs DELETE out; do sleep 0.01; done
+await grep -qs DELETE out
 kill $p
 wait $p
 grep -v ISDIR out

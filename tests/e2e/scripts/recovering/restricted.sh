@@ -1,6 +1,5 @@
 # Runs the function $1 in the directory `project`, with a restricted node on loopback whose files are in `n`.
-set -eEu -o pipefail
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
+set -eu -o pipefail
 trap 'status=$?; afield agent stop --force || :; kill $(jobs -p); wait; exit $status' EXIT
 umask 022
 top=$PWD said=$PWD/said
@@ -8,15 +7,14 @@ mkdir n project outside
 echo secret > outside/secret
 cd project
 
-fail() { echo "line ${BASH_LINENO[1]}: $1" >&2; exit 1; }
-expect() { [ "$1" = "$2" ] || fail "got '$1', expected '$2'"; }
+expect() { equal "$@"; }
 refuses() { ! "${@:2}" > "$said" 2>&1 && grep -q -- "$1" "$said" || fail "no failure with '$1': $(< "$said")"; }
 volume() { afield run --on big --node-volume "$1" sh -ec "cd $1; $2"; }
 copy() { afield node volumes big --copy "$@"; }
 
 env {HOME,XDG_CONFIG_HOME}="$top/n" AFIELD_RUNTIME_DIR="$top/r" \
     afield node --invite --listen 127.0.0.1:0 --options priority=normal,volumes=yes > ../line &
-until [ -s ../line ]; do sleep 0.05; done
+await test -s ../line
 afield node add big - < ../line
 restrict() { afield node set big --restrict; }
 

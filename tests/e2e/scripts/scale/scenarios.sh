@@ -1,13 +1,8 @@
 # Scenarios for slow links, many nodes and long queues: `bash scenarios.sh FUNCTION [ARGUMENT]`, in an empty directory
 # and with `afield` on the path. A scenario fails at its first failing command.
-set -eE
-trap 'echo "failed at line $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND" >&2' ERR
-trap 'set +e; trap - ERR; exec 2> /dev/null; afield agent stop --force; kill $(jobs -p); wait' EXIT
+set -e
+trap 'set +e; exec 2> /dev/null; afield agent stop --force; kill $(jobs -p); wait' EXIT
 
-await() {
-    local deadline=$((SECONDS + 120))
-    until "$@"; do ((SECONDS < deadline)); sleep 0.05; done
-}
 has_lines() { (($(wc -l < $1) >= $2)); }
 field() { afield "${@:2}" --json | sed -n "s/.*\"$1\": *\([0-9]*\).*/\1/p"; }
 on_node() { XDG_CONFIG_HOME=$PWD/$1 XDG_CACHE_HOME=$PWD/$1 AFIELD_RUNTIME_DIR=$PWD/$1/run exec afield "${@:2}"; }
@@ -65,7 +60,7 @@ nodes_share_the_descriptors_of_the_agent() {
     for node in n{1..4}; do start_node $node; done
     mkdir files; for file in files/{1..250}; do echo > $file; done
     ulimit -n 1024
-    for node in n{1..4}; do (($(afield run --stay --on $node cat files/* | wc -l) == 250)); done
+    for node in n{1..4}; do (($(checked afield run --stay --on $node cat files/* | wc -l) == 250)); done
 }
 
 many_spread_jobs_leave_the_agent_responsive() {
@@ -98,7 +93,7 @@ the_queue_holds() {
     for number in $(seq $count); do afield run --queue --on n1 touch ran$number & waiting+=($!); done 2>> said
     await has_lines said $count
     (($(grep -c '^afield: queued (position' said) == count))
-    time (($(afield queue | grep -c ' touch ran') == count))
+    time (($(checked afield queue | grep -c ' touch ran') == count))
     grep -E 'VmRSS|Threads' /proc/$(field pid agent status)/status
     afield run --queue --on n1 true 2> refused || (($? == 125))
     grep "the queue is full ($count jobs)" refused

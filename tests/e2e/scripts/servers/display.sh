@@ -11,7 +11,7 @@ drawn() {
 $server weston --backend=headless-backend.so --use-pixman --width=640 --height=480 --socket=display \
     --debug -c $PWD/run/weston.ini > run/log 2>&1 &
 server=$!
-until shoot a 2> /dev/null; do sleep 0.05; done
+await shoot a 2> /dev/null
 drawn nothing
 cp run/a run/empty
 $client weston-image $PWD/picture.png &

@@ -6,10 +6,7 @@ port=$PORT" >> data/postgresql.conf
 export PGHOST=127.0.0.1 PGPORT=$PORT PGUSER=me PGDATABASE=postgres
 $AF postgres -D data >> log 2>&1 &
 server=$!
-until pg_isready -q; do
-    kill -0 $! || break
-    sleep 0.1
-done
+await pg_isready -q
 psql -Atc 'select 1 + 1'
 psql -h $PWD -Atc "select count(*) > 50 from pg_catalog.pg_class"
 $AF psql -Atc 'create table t as select i, md5(i::text) from generate_series(1, '$((2000 * SCALE))') i; create index on t(md5); select count(*), sum(i) from t; analyze t'
@@ -22,7 +19,8 @@ until [ $(psql -Atc "select count(*) from pg_stat_activity where backend_type = 
     ]; do sleep 0.1; done
 (psql -Atc 'select pg_sleep(30)' 2>&1 | head -n 1) &
 W=$!
-until psql -Atc "select pg_cancel_backend(pid) from pg_stat_activity where query like 'select pg_sleep%' and state = 'active'" | grep -q t; do sleep 0.1; done
+cancel() { psql -Atc "select pg_cancel_backend(pid) from pg_stat_activity where query like 'select pg_sleep%' and state = 'active'" | grep -q t; }
+await cancel
 wait $W
 psql -Atc 'set max_parallel_workers_per_gather = 2; set parallel_setup_cost = 0; set min_parallel_table_scan_size = 0; select count(*) from t where md5 like $$%7%$$'
 pg_dump -t t | grep -v restrict | md5sum

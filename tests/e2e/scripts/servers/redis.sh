@@ -6,10 +6,10 @@ for i in $(seq $((50 * SCALE))); do echo "set k$i $i$i$i"; done | redis | sort |
 head -c 3000000 /dev/zero | tr '\0' x | redis -x set large
 redis strlen large
 redis bgsave
-while redis info persistence | grep -q bgsave_in_progress:1; do sleep 0.05; done
+await not eval 'redis info persistence | grep -q bgsave_in_progress:1'
 redis info persistence | grep last_bgsave_status
 redis bgrewriteaof
-while redis info persistence | grep -q rewrite_in_progress:1; do sleep 0.05; done
+await not eval 'redis info persistence | grep -q rewrite_in_progress:1'
 redis info persistence | grep last_bgrewrite_status
 redis debug digest | tee before
 redis dbsize

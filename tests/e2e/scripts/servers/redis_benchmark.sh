@@ -8,7 +8,7 @@ echo $?
 redis dbsize
 redis subscribe ch > subscribed 2> /dev/null &
 W=$!
-until redis pubsub numsub ch | grep -q '^1'; do sleep 0.05; done
+await eval 'redis pubsub numsub ch | grep -q ^1'
 redis publish ch one
 redis publish ch two
 redis publish ch three

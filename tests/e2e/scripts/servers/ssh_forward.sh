@@ -9,7 +9,7 @@ until_served $((PORT + 1))
 $AF ssh -F config -N -L 127.0.0.1:$((PORT + 2)):127.0.0.1:$((PORT + 1)) 127.0.0.1 &
 until_served $((PORT + 2))
 curl -s http://127.0.0.1:$((PORT + 2))/large | cmp - large && echo same
-while kill $! 2> /dev/null; do sleep 0.1; done
+await not kill $! 2> /dev/null
 wait $!
 kill $W $P
 wait

@@ -1,7 +1,7 @@
 numbers=$(for i in {1..100}; do ipcmk -M 400000; done | sed 's/.* //')
 shoot() { xwd -root -silent | tail -c 480000 > $1; }
 drawn() {
-    until shoot a && shoot b && cmp -s a b && ! cmp -s a $1; do sleep 0.05; done
+    await eval "shoot a && shoot b && cmp -s a b && ! cmp -s a $1"
     md5sum < a
 }
 mkfifo ready
@@ -12,7 +12,7 @@ export DISPLAY=:$number
 shoot empty
 $client feh --geometry 300x200+0+0 $PWD/picture.png &
 drawn empty
-while kill $! 2> /dev/null; do sleep 0.05; done
+await not kill $! 2> /dev/null
 wait $!
 echo $?
 mv a shown

@@ -2,7 +2,7 @@ launcher
 mkdir server shared
 job() { afield run --stay --on cluster -- "$@"; }
 # same SCRIPT: a new job prints what a process at home does.
-same() { diff <(set +x; job bash -c "$1" 2>&1) <(bash -c "$1" 2>&1); }
+same() { equal "$(set +x; job bash -c "$1" 2>&1 || echo status $?)" "$(bash -c "$1" 2>&1 || echo status $?)"; }
 
 # sftp OPTIONS: mounts `server` with sshfs.
 sftp() {

@@ -4,7 +4,7 @@ set -m
     sleep 60 &
     wait
 ) &
-until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done
+await eval '[ $(pgrep -g $! -c sleep) = 2 ]'
 kill -TERM -- -$!
 wait $!
 echo $?

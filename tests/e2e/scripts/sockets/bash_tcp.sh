@@ -1,5 +1,5 @@
 $BIN/meeting serve sink place > served &
-while ! [ -e place ]; do sleep 0.01; done
+await test -e place
 $AF bash -c 'exec 3<>/dev/tcp/127.0.0.1/$(cat place) && echo connected >&3; exec 3>&-'
 wait
 cat served

@@ -16,7 +16,7 @@ open("port", "w").write(str(s.getsockname()[1]))
 open("pid", "w").write(str(os.getpid()))
 open("go").read()
 ' &
-while ! [ -s pid ]; do sleep 0.01; done
+await test -s pid
 until ss -Hltnp "sport = $(cat port)" | grep -o '[^(]*,pid=[0-9]*'; do
     :
 done | sort -u | sed "s/pid=$(cat pid)/PID/"

@@ -277,7 +277,7 @@ ten_jobs() {
 
 # mixed JOBS DISK_MIB: after the first quarter, only the cache and the copies may grow.
 mixed() {
-    set +x -E; trap 'echo "line $LINENO: $BASH_COMMAND" >&2' ERR
+    set +x
     mkdir h; mount -t tmpfs -o size=16m none h; mount -t tmpfs -o size=$2m none n; lend
     agent=$(afield agent status --json | python3 -Sc 'import json, sys; print(json.load(sys.stdin)["pid"])')
 

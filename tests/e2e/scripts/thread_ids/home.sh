@@ -1,5 +1,5 @@
 $AF $BIN/thread_ids $LAYOUT & pid=$!
-until [ -e ready ]; do sleep 0.02; done
+await test -e ready
 if [[ $AF = *' run'* ]]; then
     if why=$($BIN/afield move $pid home 2>&1); then
         [ $LAYOUT != unknown ] || echo moved

@@ -1,5 +1,5 @@
 $AF $BIN/thread_ids join-state < /dev/null &> out & pid=$!
-until [ -e ready ]; do sleep 0.02; done
+await test -e ready
 if [[ $AF = *' run'* ]]; then
     { $BIN/afield checkpoint $pid -o $TMPDIR/saved --exit && { wait $pid; :; }; } &> $TMPDIR/log || cat $TMPDIR/log
     $BIN/afield restore $TMPDIR/saved --new-pid & pid=$!

@@ -1,15 +1,12 @@
 # Runs the function $1 in the directory `project`, with a node on loopback whose files are in `n`.
-set -eEu -o pipefail
-trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
+set -eu -o pipefail
 trap 'status=$?; afield agent stop --force || :; kill $(jobs -p) 2> /dev/null || :; wait; exit $status' EXIT
 umask 022
 top=$PWD said=$PWD/said
 mkdir n project
 cd project
 
-fail() { echo "line ${BASH_LINENO[1]}: $1" >&2; exit 1; }
-expect() { [ "$1" = "$2" ] || fail "got '$1', expected '$2'"; }
-await() { local end=$((SECONDS + 60)); until "$@"; do ((SECONDS < end)) || fail "timed out: $*"; sleep 0.05; done; }
+expect() { equal "$@"; }
 says() { "${@:2}" > "$said" 2>&1 && grep -Eq -- "$1" "$said" || fail "no '$1' in: $(< "$said")"; }
 refuses() { ! "${@:2}" > "$said" 2>&1 && grep -Eq -- "$1" "$said" || fail "no failure with '$1': $(< "$said")"; }
 silent() { "$@" > "$said" 2>&1 && [ ! -s "$said" ] || fail "not silent: $(< "$said")"; }

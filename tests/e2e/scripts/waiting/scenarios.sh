@@ -1,14 +1,6 @@
 set -eux
 trap '[ $? = 0 ] || afield log >&2' EXIT
 
-await() {
-    local - deadline=$((SECONDS + 120))
-    set +x
-    until "$@"; do
-        [ $SECONDS -lt $deadline ]
-        sleep 0.1
-    done
-}
 is_on() { afield ps | grep -q "^ *[0-9]* $1 .*perl"; }
 has_logged() { afield log | grep -q "$1"; }
 # on_terminal FILE ARGUMENTS: a dumb terminal shows no progress.
@@ -36,7 +28,7 @@ a_job_stays_on_its_node() {
     for run in 1 2; do
         afield run --on node sh -ec 'for i in $(seq 15); do : > out/file; rm out/file; done'
     done
-    [ "$(afield log | grep -c ' start .*on node: sh')" = 2 ]
+    [ "$(checked afield log | grep -c ' start .*on node: sh')" = 2 ]
     ! has_logged ' move '
 }
 

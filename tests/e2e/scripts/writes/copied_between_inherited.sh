@@ -8,6 +8,6 @@ for one, other in (f, 1), (0, g), (0, 1), (f, g), (f, 3), (1, g), (f, 4):
     : > ended
 )
 $AF cat f f > both
-until [ -e ended ]; do sleep 0.01; done
+await test -e ended
 rm ended
 md5sum f g out added piped both

@@ -3,7 +3,7 @@ for flags in 0, os.O_APPEND:
     fd = os.open("f", os.O_WRONLY | os.O_CREAT | flags)
     for i in range(1000): os.write(fd, b"%05d" % i)
 while True: pass' &
-until [ "$(stat -c %s f 2> /dev/null)" = 10000 ]; do sleep 0.01; done
+await eval '[ "$(stat -c %s f 2> /dev/null)" = 10000 ]'
 kill $!
 wait $!
 echo $?

@@ -2,6 +2,7 @@
 
 mod neighbour;
 mod nodes;
+mod shells;
 mod shortcuts;
 
 use std::ffi::OsString;
@@ -26,7 +27,9 @@ use crate::run::{Outcome, Running};
 use crate::sys::ChildSetup;
 use crate::terminal::Terminal;
 use crate::tree::Tree;
-use crate::{Account, Mode, Place, panics, product};
+use crate::{Account, Mode, Place, isolation, panics, product};
+
+pub(crate) use shells::with_await;
 
 const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
@@ -99,8 +102,7 @@ impl Arena {
         Self::below(&std::env::temp_dir(), mode, Accounts::enter(mode.account))
     }
 
-    /// Creates an arena on a tmpfs that only this test sees. Neither a busy disk nor changes to `/tmp`
-    /// add round trips there. Needs root.
+    /// Creates an arena on a tmpfs that only this test sees. A busy disk adds no round trips there. Needs root.
     pub fn undisturbed(mode: Mode) -> Self {
         mode.require();
         let accounts = Accounts::enter(mode.account);
@@ -149,13 +151,16 @@ impl Arena {
         for folder in ["node-run", "node-config", "node-cache", "node-data", "node-tmp"] {
             make_folder(&arena.base.join(folder), accounts.node);
         }
-        let panics = fs::File::create(arena.panic_log()).expect("the directory is ours");
-        panics
-            .set_permissions(fs::Permissions::from_mode(0o666))
-            .expect("the file is ours");
+        put_for_all(&arena.panic_log(), "", 0o666);
+        arena.install_helpers();
 
         if mode.place != Place::Native {
-            product::install(product::binary(), arena.bin(), "afield");
+            let link = isolation::product_link();
+            product::install(
+                link.as_deref().unwrap_or(product::binary()),
+                arena.bin(),
+                "afield",
+            );
         }
         arena
     }
@@ -458,17 +463,14 @@ impl Arena {
     }
 
     fn command(&self, job: &Job) -> Command {
-        let (program, arguments) = job.arguments.split_first().expect("a job has a program");
+        let program = job.arguments.first().expect("a job has a program");
         let path = program
             .to_str()
             .and_then(afield_runner::find)
             .unwrap_or_else(|| program.into());
         let mut command = Command::new(path);
-        command
-            .arg0(program)
-            .args(arguments)
-            .current_dir(self.work())
-            .env_clear();
+        command.arg0(program).current_dir(self.work()).env_clear();
+        self.add_arguments(&mut command, job);
         command
             .env("PATH", afield_runner::PATH)
             .env("HOME", self.base.join("home"))
@@ -715,21 +717,21 @@ impl Drop for Arena {
         } else {
             self.take_panics()
         };
-        for panic in &panics {
-            eprintln!("an afield process {panic}");
-        }
+        let mut failures = self.script_failures();
+        failures.extend(panics.iter().map(|panic| format!("an afield process {panic}\n")));
 
-        let has_failed = std::thread::panicking() || !panics.is_empty();
+        let has_failed = std::thread::panicking() || !failures.is_empty();
         if has_failed && std::env::var_os("AFIELD_E2E_KEEP").is_some() {
-            eprintln!("kept in {}", self.base.display());
+            eprintln!("kept in {}", isolation::keep(&self.base).display());
         } else {
             let _ = fs::remove_dir_all(&self.base);
         }
-        assert!(
-            std::thread::panicking() || panics.is_empty(),
-            "an afield process {}",
-            panics[0]
-        );
+
+        if std::thread::panicking() {
+            eprint!("{failures}");
+        } else {
+            assert!(failures.is_empty(), "{failures}");
+        }
     }
 }
 
@@ -761,6 +763,12 @@ fn put(owner: Option<User>, folder: &Path, name: &str, text: &str) {
     fs::write(&beside, text).expect("the folder is ours");
     give(&beside, owner);
     fs::rename(&beside, folder.join(name)).expect("both are in it");
+}
+
+/// Writes a file that all accounts use, whatever the umask is.
+fn put_for_all(path: &Path, text: &str, mode: u32) {
+    fs::write(path, text).expect("the directory is ours");
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("the file is ours");
 }
 
 fn give(path: &Path, owner: Option<User>) {

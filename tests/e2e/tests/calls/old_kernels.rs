@@ -61,7 +61,7 @@ fn a_listening_node_needs_a_network_namespace() {
         AFIELD_RUNTIME_DIR=$PWD/node unshare -c --keep-caps sh -c 'echo 0 > /proc/sys/user/max_net_namespaces
             exec setpriv --ambient-caps=-all --inh-caps=-all afield node --listen 127.0.0.1:0' > log 2>&1 &
         trap "kill $!; wait" EXIT
-        until grep -qs '^listening on ' log; do sleep 0.05; done
+        await grep -qs '^listening on ' log
         afield trust add limited $(sed -n 's/^listening on //p' log) $key
         afield run --on limited true"#;
     expect_refusal(script, "user.max_net_namespaces");

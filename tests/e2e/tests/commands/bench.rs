@@ -187,10 +187,10 @@ END
 fn a_signal_leaves_no_processes_or_files() {
     const SCRIPT: &str = r#"set -e; top=$(mktemp -d)
         TMPDIR=$top "$0" bench move --delay 0 --runs 1000 & bench=$!
-        until kill -STOP $(pgrep -P $bench -f bench-hold) 2> /dev/null; do kill -0 $bench; sleep 0.05; done
-        while kill $bench; do sleep 0.05; done
+        await eval 'kill -STOP $(pgrep -P $bench -f bench-hold) 2> /dev/null'
+        await not kill $bench
         rmdir "$top"
-        while grep -qsxz "TMPDIR=$top" /proc/[0-9]*/environ; do sleep 0.05; done"#;
+        await not eval 'grep -qsxz "TMPDIR=$top" /proc/[0-9]*/environ'"#;
 
     require(&["bash", "pgrep"]);
     let arena = Arena::new(Mode::EMBEDDED);

@@ -14,10 +14,9 @@ const STATUS: &str = "afield 0:";
 /// started on a node. Repeating is needed because afield uses a node only once it is connected and has a free
 /// CPU.
 const FUNCTIONS: &str = r#"
-await() { until "$@"; do sleep 0.05; done; }
 logged() { afield log | grep -E "^ *[0-9]+ [0-9:]+ $1" >/dev/null; }
 sent() { until "${@:2}"; logged "start +[0-9]+ on [a-z]+: [^ ]*$1"; do :; done; }
-export -f await logged sent
+export -f await _report _diagnose logged sent
 export AFIELD_STAY=bash,sh,grep,sleep,make,cc,python3,seq,stty
 "#;
 

@@ -19,7 +19,6 @@ exec $there sh -c "\$*"
 END
 chmod +x bin/ssh
 trap 'afield agent stop --force; kill $(jobs -p) 2>/dev/null || :; wait' EXIT
-await() { local - end=$((SECONDS + 40)); set +x; until "$@"; do ((SECONDS < end)); sleep 0.05; done; }
 says() { "${@:2}" >said 2>&1 && grep -Eq -- "$1" said; }
 refuses() { if "${@:2}" 2>said; then return 1; fi; cat said >&2; grep -Eq -- "$1" said; }
 invite() { rm -f line; $there afield node --invite --listen 127.0.0.1:0 "$@" >line 2>node.log & node=$!; await test -s line; }

@@ -167,7 +167,7 @@ fn calls_continue_while_their_programs_move() {
         $NODE1 $use echo 0 & server=$!
         WAITING=asyncio $AFIELD run --stay --on node2 -- $use ask 0 & caller=$!
         count() { $AFIELD log | grep -c 'from moved'; }
-        progress() { before=$(count); until [ "$(count)" -gt "$before" ]; do sleep 0.05; done; }
+        progress() { before=$(count); await eval '[ "$(count)" -gt "$before" ]'; }
         go() { $AFIELD move $1 $2 > moved 2>&1 || cat moved; progress; }
         progress; go $caller node3; go $server node2; go $caller node2
         touch enough; wait"#,
@@ -189,7 +189,7 @@ fn messages_arrive_in_order_while_their_reader_moves() {
         use="python3 mail_sockets.py $($AFIELD mail open box)"
         PAUSE=0.01 $AFIELD run --stay --on node2 -- $use send 600 &
         $NODE1 $use receive 600 0 & reader=$!
-        until $AFIELD log | grep -q 'from box'; do sleep 0.05; done
+        await eval '$AFIELD log | grep -q "from box"'
         for node in node2 node3; do $AFIELD move $reader $node > moved 2>&1 || cat moved; done
         wait"#,
     );
@@ -215,7 +215,7 @@ fn no_message_is_lost_with_its_readers_node() {
         use="python3 mail_sockets.py $($AFIELD mail open box)"
         PAUSE=0.01 $NODE1 $use send 200 & sender=$!
         $AFIELD run --stay --on node2 -- $use receive 100 0 stay > read 2> /dev/null & reader=$!
-        until grep -q 'all 100' read; do sleep 0.05; done
+        await grep -q 'all 100' read
         wait $sender
         $AS_NODE kill -KILL $(ps -o pid= --ppid $NODE); wait $reader; echo "reader: $?"
         $NODE1 $use rest 200 100"#,

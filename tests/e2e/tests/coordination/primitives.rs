@@ -20,7 +20,7 @@ const HOMES: &str = script!("coordination/homes.sh");
 /// the lock is held.
 const SHARED: &str = r#"
     $(as a) $AFIELD lock --at n1,n2,n3 x -- sh -c 'echo $AFIELD_LOCK_TOKEN > token; read go < go; echo released' & holder=$!
-    until [ -s token ]; do sleep 0.01; done
+    await test -s token
     kill $node1
     $(as b) $AFIELD lock --at n3,n2,n1 --wait 0.5 x -- true; echo "held: $?"
     $(as b) $AFIELD lock --at n3,n2,n1 --check $(cat token) x; echo "by that: $?"
@@ -53,7 +53,7 @@ const TRAVELLING: &str = r#"
     done; done
     sort -n turns | uniq | cmp - turns && wc -l < turns
     $(as a) $AFIELD name --at n1,n2,n3 publish --address here service -- sh -c 'read go < go' & service=$!
-    until $(as b) $AFIELD name --at n1,n2,n3 find service 2> /dev/null; do sleep 0.01; done
+    await $(as b) $AFIELD name --at n1,n2,n3 find service 2> /dev/null
     echo > go; wait $service
     for home in a b; do $(as $home) $AFIELD agent stop; done
     for node in 2 3; do $(as $node) $AFIELD agent stop --force --runtime-dir $PWD/$node/shared; done
@@ -73,7 +73,7 @@ fn a_name_outlasts_the_registries_that_are_killed() {
     let script = r#"
     $(as a) $AFIELD name --at n1,n2,n3 publish --address here service -- sh -c 'read go < go' & service=$!
     for node in n1 n2 n3; do
-        until $(as b) $AFIELD name --at $node find service > /dev/null 2>&1; do sleep 0.01; done
+        await $(as b) $AFIELD name --at $node find service > /dev/null 2>&1
     done
     for killed in $node1 $node2; do
         kill -KILL $killed; wait $killed 2> /dev/null
@@ -148,7 +148,7 @@ fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
     killed.wait().expect_signal(9);
     cut_off.until_output("held\n");
     let afield = ["$AFIELD run --on node2 --", "$AFIELD run --on node3 --"].map(count);
-    let waiting = "until [ $($AFIELD locks | grep -c waits) = 2 ]; do sleep 0.01; done";
+    let waiting = "await eval '[ $($AFIELD locks | grep -c waits) = 2 ]'";
     prints(&arena, waiting);
     arena.set_network_up(false);
     count("").wait().expect_exit(0);
@@ -180,7 +180,7 @@ fn mail_and_names_follow_processes_that_move() {
         exec 2>&1; mkfifo end
         $RUN $AFIELD mail receive --follow box > received & reader=$!
         $RUN $AFIELD name publish --address here service -- sh -c 'echo $AFIELD_SERVICE_ID > id; read x < end' & service=$!
-        until [ -s id ]; do sleep 0.01; done
+        await test -s id
         id=$(cat id)
         for node in node2 node3; do
             (for i in 1 2 3 4 5 6 7 8; do $AFIELD mail send box $node.$i; done) & sender=$!
@@ -239,7 +239,7 @@ fn counter(mode: Mode) {
             $AFIELD lock counter -- sh -c "read n < counter; echo \$((n + 1)) > counter; echo \$AFIELD_LOCK_TOKEN >> tokens"
         done'
         $RUN $AFIELD lock --no-fork counter -- sh -c 'echo > held; exec sleep 100' & holder=$!
-        until [ -e held ]; do sleep 0.01; done
+        await test -e held
         $AFIELD lock --no-wait counter -- true; echo "busy: $?"
         $RUN sh -c "$count" & one=$!
         $RUN sh -c "$count" & other=$!
@@ -322,7 +322,7 @@ fn services(mode: Mode) {
         for port in 1 2; do
             $RUN $AFIELD name publish --version 2.$port --address host:$port db -- sh -c 'read x < end' &
         done
-        until [ "$($AFIELD name find --all db 2> /dev/null | wc -l)" = 2 ]; do sleep 0.01; done
+        await eval '[ "$($AFIELD name find --all db 2> /dev/null | wc -l)" = 2 ]'
         for i in 1 2 3 4; do $AFIELD name find db; done | sort
         $AFIELD name find --version 2.2 db
         $AFIELD name find --version 3 db 2>&1; echo $?

@@ -22,7 +22,7 @@ fn arena() -> Arena {
 /// Home prefetches no attributes of files that have just changed.
 fn await_age(arena: &Arena, tree: &str) {
     arena.prepare(&format!(
-        "touch {tree}; while [ $(date +%s) -le $(stat -c %Z {tree}) ]; do sleep 0.1; done"
+        "touch {tree}; await not eval '[ $(date +%s) -le $(stat -c %Z {tree}) ]'"
     ));
 }
 

@@ -219,7 +219,7 @@ variants! {
 fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
     let commands = r#"
         python3 peek.py < /dev/null > out 2> errors &
-        until [ -e ready -o -s errors ]; do sleep 0.02; done
+        await test -e ready -o -s errors
         afield checkpoint -o image $! > why 2>&1 || cat why
         touch go; wait $! || echo $?; cat out errors
         if [ -e has-offset ]; then grep -q 'connection.*cannot be restored' why; fi"#;

@@ -2,6 +2,11 @@
 
 use afield_e2e::{Case, cases, script};
 
+fn moved_splice(route: &str) -> Case {
+    Case::home_bash(&format!("route={route}\n{}", script!("open_files/splicing.sh")))
+        .with_program("open_files")
+}
+
 cases! {
     copy_after_header: Case::home_bash("seq 50000 > in; { $AF bash -c 'read line; cat > rest'; wc -c; } < in");
     offset_after_short_copy: Case::home("seq 9999 > in; { $AF $BIN/open_files limit; wc -c; } < in").with_program("open_files");
@@ -20,8 +25,9 @@ cases! {
     pidfd_information: Case::program("open_files").arguments(&["information"]);
     seek_by_waiting_receiver:
         Case::home("seq 9 > in; { $AF $BIN/open_files receiver; cat; } < in").with_program("open_files");
-    splice_still_works_after_a_move [remote]:
-        Case::home_bash(&format!("route=direct\n{}", script!("open_files/splicing.sh"))).with_program("open_files").comes_home();
+    moved_files_are_cached [remote]: Case::home_bash(script!("open_files/moved.sh")).with_program("moved_files").tools(&["python3"]);
+    a_full_private_pipe_moves [remote]: moved_splice("buffered");
+    splice_still_works_after_a_move [remote]: moved_splice("direct").comes_home();
     /// The pipe goes home with its reader, after the program has found that `splice` works on it.
     splice_still_works_after_its_reader_moves [remote]:
         Case::home_bash(script!("open_files/reader_moves.sh")).with_program("open_files").comes_home();

@@ -25,8 +25,7 @@ cases! {
 
 /// Shell command that waits until the veth link is up. The kernel detects the carrier, and then assigns an
 /// address, shortly after setup.
-const CABLE_IS_UP: &str =
-    "while ip route show dev cable 2> /dev/null | grep -q linkdown; do sleep 0.01; done";
+const CABLE_IS_UP: &str = "await not eval 'ip route show dev cable 2> /dev/null | grep -q linkdown'";
 
 /// Builds a case with a server and a client, and prints both outputs. `server` and `caller` are command
 /// prefixes: `$AF` to run on the node, empty to run at home.

@@ -113,9 +113,7 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
         message.contains("contested\": another process has changed"),
         "{message}"
     );
-    arena.prepare(&format!(
-        "until grep -qsx result '{store}/1-contested'; do sleep 0.01; done"
-    ));
+    arena.prepare(&format!("await grep -qsx result '{store}/1-contested'"));
     arena.expect_clean();
 }
 
@@ -171,7 +169,7 @@ fn by_default_a_job_gets_its_errors_itself() {
     );
 
     let writer = arena.start(&writer);
-    arena.prepare("until [ -e d/20 ]; do sleep 0.01; done; chmod a-w d");
+    arena.prepare("await test -e d/20; chmod a-w d");
     writer.wait().expect_exit(0);
     arena.prepare("chmod u+w d");
     arena.expect_clean();

@@ -251,7 +251,7 @@ fn removing_a_tree_does_not_send_its_contents() {
     let mut arena = arena();
     arena.prepare(
         "for d in $(seq 8); do mkdir -p old/$d; head -c 160k /dev/urandom | split -b 8k - old/$d/; done; \
-         while [ $(($(date +%s) - $(stat -c %Z old/8))) -le 2 ]; do sleep 0.1; done",
+         await not eval '[ $(($(date +%s) - $(stat -c %Z old/8))) -le 2 ]'",
     );
     let sent_after = |script| {
         arena.run(&job(&arena, "", script)).expect_exit(0);

@@ -11,8 +11,8 @@ transcripts! {
             (cd /tmp/a; /bin/pwd); : > ready; : < go; mv $1 result' - $outer &
         : < ready; store=$(echo /tmp/afield-private-*$outer); test -e $store; : > go; wait $!
         cat $outer result
-        while test -n "$(ls -A ${store%$outer}/tmp)"; do sleep 0.05; done
-        afield agent stop >&2; while test -e ${store%$outer}; do sleep 0.05; done"#
+        await not eval 'test -n "$(ls -A ${store%$outer}/tmp)"'
+        afield agent stop >&2; await test ! -e ${store%$outer}"#
         => "/tmp\n/tmp/a\ninner\n";
 
     the_next_job_gets_the_session_but_no_files: r#"
@@ -68,11 +68,11 @@ fn the_node_frees_deleted_files() {
         run --private-tmp sh -c 'seq 99999 > /tmp/f; : > ready; : < go; rm /tmp/f; : < ready' &
         : < ready; tmp=$AFIELD_E2E/node-tmp
         kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); $AS_NODE tail -1 ${kept:?}; : > go
-        while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done
+        await not eval '[[ $($AS_NODE readlink $kept) = $tmp/* ]]'
         : > ready; wait $!
         run --private-tmp sh -c 'mkdir /tmp/d; seq 99999 > /tmp/d/f; : > ready; : < go' &
         : < ready; kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); : ${kept:?} > go; wait $!
-        while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done"#;
+        await not eval '[[ $($AS_NODE readlink $kept) = $tmp/* ]]'"#;
     check(Place::Tcp, script, "99999\n");
 }
 
@@ -81,7 +81,7 @@ fn the_deputy_shows_no_file_whose_data_is_on_the_node() {
     let script = r#"
         mkfifo go
         afield run --on $NODE --private-tmp sh -c 'exec 3> /tmp/private 4> public; echo data >&3; : < go' &
-        until [[ $(ls -l /proc/$!/fd 2>&1) = */public* ]]; do sleep 0.05; done
+        await eval '[[ $(ls -l /proc/$!/fd 2>&1) = */public* ]]'
         find /proc/$!/fd -lname '*/private'; : > go; wait $!"#;
     check(Place::Tcp, script, "");
 }
@@ -94,7 +94,7 @@ fn the_next_job_removes_the_files_of_a_killed_agent() {
         file=$(echo /tmp/afield-private-*/tmp/$name)
         run --private-tmp true; test -e $file; store=${file%/tmp/*}; exec 3< $store
         kill -KILL $(afield agent status --json | grep -m1 -oP '"pid": *\K[0-9]+'); wait $! || echo $?
-        # Wait for the lock: the dying agent holds it at first, and another test's agent while it removes the files.
+        # Wait for the lock: the dying agent holds it at first, and the next one while it removes the files.
         flock 3; flock -u 3
         run --private-tmp true 3<&-; flock 3; test ! -e $store"#;
     check(Place::Embedded, script, "125\n");

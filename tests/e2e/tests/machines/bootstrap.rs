@@ -141,7 +141,7 @@ impl Site {
             self.arena.bin().display(),
             self.url
         );
-        job.arguments = ["sh", "-c", &script].map(Into::into).to_vec();
+        job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
         job.timeout = Duration::from_secs(180);
         job
     }
@@ -230,11 +230,11 @@ fn a_waiting_job_shows_why_the_command_fails() {
     let mut job = afield_e2e::Job::new(Duration::from_secs(60));
     let script = r#"
         $0 --config config.toml run --on box sh -c 'touch begun; exec sleep 100' 2> said & job=$!
-        until [ -e begun ]; do sleep 0.05; done
+        await test -e begun
         echo 'box is not running' > stopped; kill -KILL $(cat bridge)
-        until grep -q 'ends the job.*box is not running' said; do sleep 0.1; done
+        await grep -q 'ends the job.*box is not running' said
         rm stopped
-        until grep -q 'in contact again' said; do sleep 0.1; done
+        await grep -q 'in contact again' said
         kill $job; wait $job; $0 agent stop --force"#;
     job.arguments = ["sh", "-c", script].map(Into::into).to_vec();
     job.arguments.push(arena.afield(&[]).arguments.remove(0));

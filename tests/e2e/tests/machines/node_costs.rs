@@ -13,7 +13,7 @@ there() { "${prefix[@]}" "$@"; }
 sent() { $afield ps --links --json | grep -Po '"bytes_out": \K\d+'; }
 fetches_little() { local before=$(sent); there sh -ec "$1"; (($(sent) - before < 500000)); }
 session() { cat /proc/$node/task/*/children | tr -d ' '; }
-new_session() { $afield agent stop; while [ "$(session)" ]; do sleep 0.05; done; there true; }
+new_session() { $afield agent stop; await not eval '[ "$(session)" ]'; there true; }
 # Sums a field of `io` or `status` over the session's threads of one name.
 count() {
     local threads=$(grep -slE "^$1( [0-9]+)?$" /proc/$(session)/task/*/comm | sed 's/comm$//')
@@ -144,8 +144,8 @@ fn a_traced_agent_does_not_run_the_program_at_home() {
         r#"
 agent=$($afield agent status --json | grep -m1 -Po '"pid": \K\d+')
 strace -f -e trace=ptrace,execve -o trace -p $agent 2>said &
-until grep -qs attached said; do sleep 0.05; done
-until grep -q EPERM trace; do sleep 0.05; done | there cat
+await grep -qs attached said
+await grep -q EPERM trace | there cat
 kill $!; wait $! || true
 [ $(grep -c execve trace) = 0 ]
 "#,
@@ -241,7 +241,7 @@ mkdir -p d/e; echo x >d/f; ln d/f d/g; ln -s f d/l; ln -s e d/m; mkfifo d/p
 ln -s $PWD/d/m d/a; ln -s ../l d/e/u; ln -s o d/o; ln -s none d/n; ln -s f/ d/s; touch -h -a -d tomorrow d/* d/e/u
 hits() { $afield explain --shortcuts | awk '$1 == "stat-calls" { print $2 }'; }
 portable() { $afield run --portable "${prefix[@]:2}" "$@"; }
-compare() { portable /usr/bin/python3 -S stat_calls.py | diff - <(/usr/bin/python3 -S stat_calls.py); }
+compare() { equal "$(portable /usr/bin/python3 -S stat_calls.py)" "$(/usr/bin/python3 -S stat_calls.py)"; }
 compare
 (($(hits) > 3000))
 echo more >>d/f; mv d/e d/none; chmod 700 d

@@ -79,7 +79,7 @@ mv bin/ssh bin/login; mkdir logins
 cat >bin/ssh <<'END'
 #!/bin/sh
 host=$(echo "$*" | grep -o 'lab[0-9]*' | head -1); : >logins/$host
-until [ $(ls logins | wc -l) -ge 3 ]; do sleep 0.02; done
+. "$HELPERS"; await eval '[ $(ls logins | wc -l) -ge 3 ]'
 [ $host != lab10 -o -e repaired ] || { echo "ssh: connect to host $host: No route to host" >&2; exit 255; }
 exec login "$@"
 END
@@ -159,6 +159,8 @@ fn bash_completes_nodes_and_jobs() {
         r#"
 add; printf '[node.box]\naddress = "ssh://box"\n' >$config; start_job afield run --stay --on big
 afield setup --prefix usr; . usr/share/bash-completion/completions/afield
+# This fails outside a real completion.
+compopt() { :; }
 offers() { COMP_WORDS=(afield "$@") COMP_CWORD=$#; _afield afield "${!#}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[*]}"; }
 test "$(offers run --on b)" = 'box big'
 test "$(offers run --spread --on = big,b)" = big,box
@@ -402,7 +404,7 @@ fn a_session_by_url_does_not_outlast_a_check_or_a_purge() {
 afield node add box ssh://box --options priority=normal,cpus=1
 afield doctor ssh://box >report || :
 grep 'test job' report
-test "$(afield nodes --json | grep -c '"node":')" = 1
+test "$(checked afield nodes --json | grep -c '"node":')" = 1
 afield nodes --timeout 100 ssh://box
 says '^purged node box$' afield node remove --purge box
 "#,

@@ -21,9 +21,11 @@ go() {
 /// `places`. The case prints the command's exit status and output.
 fn moved(command: &str, places: &str) -> Case {
     Case::home_bash(&format!(
-        "{GO}{command} > out & p=$!; until [ -s out ]; do sleep 0.05; done; go $p {places}; wait $p; echo $?; cat out"
+        "{GO}{command} > out & p=$!; await test -s out; go $p {places}; wait $p; echo $?; cat out"
     ))
-    .file("shell.sh", SHELL).file("threads.py", THREADS).file("directories.py", DIRECTORIES)
+    .file("shell.sh", SHELL)
+    .file("threads.py", THREADS)
+    .file("directories.py", DIRECTORIES)
 }
 
 cases! {

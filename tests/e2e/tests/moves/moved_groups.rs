@@ -251,7 +251,7 @@ int main(void) {
 fn mpi_ranks() {
     let start = "mpicc ranks.c -o ranks || exit
         mpirun --allow-run-as-root --oversubscribe --mca mpi_yield_when_idle 1 -n 2 ./ranks &
-        until [ -s begun ]; do sleep 0.02; done; p=$(cat begun); : > begun";
+        await test -s begun; p=$(cat begun); : > begun";
     tour("mpi_ranks", start, ("ranks.c", RANKS), &["mpicc", "mpirun"]);
 }
 

@@ -125,8 +125,7 @@ thread.join(); print('done')";
 
 #[test]
 fn polling() {
-    let script =
-        "$AF python3 polling.py & p=$!; until [ -e begun ]; do sleep 0.02; done; wander; wait $p; echo $?";
+    let script = "$AF python3 polling.py & p=$!; await test -e begun; wander; wait $p; echo $?";
     moved("polling", "python3", script, &[("polling.py", POLLING)], (8, 300));
 }
 
@@ -135,8 +134,7 @@ const PASSING: &str = script!("moved_programs/passing.py");
 
 #[test]
 fn passing() {
-    let script =
-        "$AF python3 passing.py & p=$!; until [ -e begun ]; do sleep 0.02; done; wander; wait $p; echo $?";
+    let script = "$AF python3 passing.py & p=$!; await test -e begun; wander; wait $p; echo $?";
     moved("passing", "python3", script, &[("passing.py", PASSING)], (8, 300));
 }
 
@@ -260,7 +258,7 @@ fn database(name: &str, mode: &str, counts: (u32, u32)) {
     let script = format!(
         "$AF python3 base.py guest {mode} > guest 2> errors &
 p=$!
-until [ -s begun ]; do sleep 0.02; done
+await test -s begun
 python3 base.py home {mode} &
 h=$!
 wander
@@ -314,7 +312,7 @@ i = 0
 
 fn in_terminal(name: &str, tool: &'static str, command: &str, dialog: &str) {
     let script = format!(
-        "TERM=xterm python3 typist.py {command} & c=$!; until [ -s pid ]; do sleep 0.02; done; p=$(cat pid); wander; wait $c; rm pid"
+        "TERM=xterm python3 typist.py {command} & c=$!; await test -s pid; p=$(cat pid); wander; wait $c; rm pid"
     );
     moved(
         name,
@@ -394,7 +392,7 @@ fn lines(name: &str, tool: &'static str, prepare: &str, command: &str) {
     let script = format!(
         "{prepare}; $AF {command} > log &
 p=$!
-until grep -qs ready log; do sleep 0.05; done
+await grep -qs ready log
 python3 clients.py &
 c=$!
 wander
@@ -435,7 +433,7 @@ for _ in range(5): threading.Thread(target=client).start()";
 #[test]
 fn tokio() {
     let script = "for start in '' \"$AF\"; do
-            $start $BIN/tokio-server > log & p=$!; until grep -qs ready log; do sleep 0.05; done
+            $start $BIN/tokio-server > log & p=$!; await grep -qs ready log
             [ -n \"$start\" ] || to_node
             python3 clients.py & c=$!; wander; wait $c; kill $p; wait $p; echo $?; rm log enough
         done";
@@ -475,7 +473,7 @@ print(len(names), len(set(names)))";
 fn find() {
     let script = "for top in $(seq 20); do d=tree/$top/a/b/c/d/e/f/g; mkdir -p $d; seq -f $d/%0200g 100 | xargs touch; done
         mkfifo names; find tree -xdev > names & p=$!; python3 reader.py < names & c=$!
-        until [ -e begun ]; do sleep 0.02; done; to_node; wander; wait $c; wait $p; echo $?; rm -r tree names";
+        await test -e begun; to_node; wander; wait $c; wait $p; echo $?; rm -r tree names";
     moved("find", "find", script, &[("reader.py", SLOW_READER)], (5, 100));
 }
 
@@ -512,7 +510,7 @@ fn cpython(module: &str) {
     let script = format!(
         "$AF python3 tests.py {module} > noise 2>&1 &
 p=$!
-until [ -s results ]; do sleep 0.05; done
+await test -s results
 PAUSE=1 wander
 wait $p
 echo $?

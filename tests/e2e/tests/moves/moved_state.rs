@@ -11,7 +11,6 @@ go() {
     local pid=$1 place why; shift
     [ "$AF" = "$far" ] || for place; do why=$("${AF%% run*}" move $pid $place 2>&1) || echo "$why"; done
 }
-await() { until "$@"; do sleep 0.02; done; }
 "#;
 
 fn script(text: &str) -> Case {

@@ -23,7 +23,7 @@ go() {
 /// exists.
 fn moved(program: &str, count: u32) -> Case {
     let script = format!(
-        "{GO}$AF python3 program.py > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p {count}; wait $p; echo $?; cat out"
+        "{GO}$AF python3 program.py > out & p=$!; await test -s out; go $p {count}; wait $p; echo $?; cat out"
     );
     let program = format!("import os\ndef goes_on(): return not os.path.exists('enough')\n{program}");
     Case::home(&script)
@@ -57,24 +57,24 @@ cases! {
     /// A process migrates while three of its threads constantly write, map, remap, protect, discard and unmap
     /// memory, including during pre-copy.
     memory [basic_remote]: Case::home(&format!(
-        "{GO}$AF $BIN/rewriting {} > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
+        "{GO}$AF $BIN/rewriting {} > out & p=$!; await test -s out; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
     /// Migrates a guest that constantly forks. The guest shares pipes with its short-lived children, so the
     /// migration must wait for a moment when no pipe is shared.
     busy [basic_remote]: Case::home(&format!(
-        "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
+        "{GO}$AF sh -c '{BUSY}' > out & p=$!; await test -s out; go $p 2; wait $p; echo $?; cat out"
     ));
     /// Migrates a whole job whose processes share a pipe and a file offset.
     pipeline [remote]: Case::home(&format!(
-        "{GO}$AF sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1 --job; wait $p; echo $?; cat out log"
+        "{GO}$AF sh -c '{PIPELINE}' > out & p=$!; await test -s out; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
     .file("count.py", COUNT).file("check.py", CHECK)
     .tools(&["python3"]);
     /// Migrates all three processes of a pipeline that was started at home.
     begun_at_home [remote]: Case::home(&format!(
-        "{GO}sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; \
+        "{GO}sh -c '{PIPELINE}' > out & p=$!; await test -s out; \
          {COUNT_MOVED}; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
     .file("count.py", COUNT).file("check.py", CHECK)

@@ -48,7 +48,7 @@ fn an_ignored_signal_ends_no_transfer_under_a_file_size_limit() {
 fn restore_pipeline(launcher: &str) {
     let commands = format!(
         "{launcher} python3 pipeline.py < /dev/null > out 2> errors &
-        until [ -e ready ]; do sleep 0.02; done
+        await test -e ready
         afield checkpoint -o image $! > why 2>&1 || cat why
         touch go; wait $!; cat out; : > out
         afield restore --on node2 image 2> why || cat why
@@ -77,7 +77,7 @@ fn a_contained_job_completes_its_writes_after_a_freeze() {
     let commands = r#"mkfifo output
         afield run --contain --on node sh -c 'python3 pipeline.py > out & python3 -c "import os, signal; signal.signal(signal.SIGCONT, print); os.write(1, bytes(9_000_001))"; wait' > output &
         exec < output; head -c 1 > /dev/null
-        until [ -e ready ]; do sleep 0.02; done
+        await test -e ready
         for _ in 1 2; do afield freeze $!; afield thaw $!; done > /dev/null
         touch go; wc -c; wait $!; cat out"#;
     check(commands, "9000000\n2000000 0\n");
@@ -101,7 +101,7 @@ fn a_contained_write_continues_after_a_late_stop() {
         for limit in unlimited 8; do
             afield run --contain --on node sh -c "ulimit -f $limit; exec python3 -c 'import os; os.write(1, bytes(9_000_001))'" > output &
             exec < output; head -c 1 > /dev/null
-            until grep -qs pipe_write /proc/$!/task/*/wchan || [ ! -e /proc/$! ]; do sleep 0.02; done
+            await eval 'grep -qs pipe_write /proc/$!/task/*/wchan || [ ! -e /proc/$! ]'
             python3 hold_and_freeze.py $! 3 > /dev/null
             wc -c; wait $!
         done"#;
@@ -114,7 +114,7 @@ fn a_contained_parent_does_not_see_a_freeze() {
         write_files!("transfers/", "parent.py"),
         "
         afield run --contain --on node python3 parent.py &
-        until [ -e ready ]; do sleep 0.02; done
+        await test -e ready
         for _ in 1 2 3; do afield freeze $!; afield thaw $!; done > /dev/null
         touch go; wait $!"
     );
@@ -154,7 +154,7 @@ fn a_contained_write_outlasts_the_first_process() {
         for limit in unlimited 8; do
             afield run --contain --on node sh -c "ulimit -f $limit; python3 -c '$write' & until [ -e go ]; do sleep 0.02; done" > output &
             exec < output; head -c 1 > /dev/null
-            until grep -qs pipe_write /proc/$!/task/*/wchan; do sleep 0.02; done
+            await eval 'grep -qs pipe_write /proc/$!/task/*/wchan'
             touch go; wait $!; rm go
             cmp - expected 2>&1
         done"#;

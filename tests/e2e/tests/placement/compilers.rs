@@ -20,15 +20,16 @@ for i in $(seq 100); do echo "int f$i(int x) { return x * $i; }"; done >> a.c
 export TMPDIR=$PWD/tmp AFIELD_GO=gcc AFIELD_STAY=grep,step,sleep
 compile='umask 27; gcc -wrapper ./step -g -MD -c a.c -o out/a.o 2> out/messages'
 results() { md5sum out/*; stat -c %a out/*; ls -A out tmp; }
-await() { until "$@"; do sleep 0.05; done; }
 logged() { afield log | grep -E "$1" > /dev/null; }
 pids() { afield log | awk "/$1: gcc -wrapper/ { print \$4 }"; }
 export -f logged
 : > go; bash -c "$compile"; rm go; results > native; : > out/a.o; rm out/a.d
 afield run --spread bash -ec "until $compile; logged 'start +[0-9]+ on node[0-9]*: gcc'; do :; done" &
-until sent=$(pids 'start +[0-9]+ on node[0-9]*'); [ "$sent" ]; do
-    for pid in $(pids 'at home: [^:]*'); do : > go.$pid; done; sleep 0.05
-done
+is_sent() {
+    for pid in $(pids 'at home: [^:]*'); do : > go.$pid; done
+    sent=$(pids 'start +[0-9]+ on node[0-9]*'); [ "$sent" ]
+}
+await is_sent
 await test -e paused.$sent; grep -q f100 tmp/cc*.s; : > go; wait $!
 results | diff native -
 "#;

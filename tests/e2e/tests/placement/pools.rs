@@ -10,7 +10,7 @@ set -eo pipefail
 pinned=python3,semaphore_code,sh,grep
 spread() { SPREAD=1 AFIELD_STAY=$pinned AFIELD_GO=$pinned afield run --spread "$@"; }
 same() { "$@" > native; spread "$@" > spread; diff native spread >&2; [ -s native ]; }
-stop_node() { $AS_NODE kill -$(cat signal) $NODE2; while grep -qs . /proc/$NODE2/cmdline; do sleep 0.05; done; : > stopped; }
+stop_node() { $AS_NODE kill -$(cat signal) $NODE2; await not grep -qs . /proc/$NODE2/cmdline; : > stopped; }
 mkfifo signal stopped
 "#;
 

@@ -286,7 +286,7 @@ fn a_build_server_serves_later_jobs() {
             spread cc1 'sent cc1 sccache gcc -c a.c' 2>&1; rm a.o
             sccache gcc -c a.c; rm a.o
         done
-        stop() { sccache --stop-server >&2; while ss -Hltn sport = 4226 | grep -q .; do sleep 0.02; done; }
+        stop() { sccache --stop-server >&2; await not eval 'ss -Hltn sport = 4226 | grep -q .'; }
         stop; start
         spread cc1 'sccache gcc -c a.c; sccache gcc -c a.c' 2>&1 | grep -c 'started outside.*sccache --stop-server'
         stop"#;

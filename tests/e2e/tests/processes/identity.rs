@@ -82,7 +82,7 @@ see() { run 'print(resource.getrlimit(resource.RLIMIT_NPROC), os.getppid() == in
 echo $$ > parent; see; see; prlimit --pid $S --nproc=3500:4000; see; prlimit --pid $S --nproc=3400; see
 cat out; end parent
 sh -c 'echo $$ > parent; $AF python3 orphan.py > said & until [ -e seen ]; do sleep 0.02; done'
-: > gone; until [ -e done ]; do sleep 0.02; done; cat said; rm -f orphan.py parent seen gone done said
+: > gone; await test -e done; cat said; rm -f orphan.py parent seen gone done said
 "#
 );
 

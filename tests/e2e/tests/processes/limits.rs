@@ -14,7 +14,7 @@ fn after_suspension(arguments: &str, route: &str) -> String {
     arena.install_program("suspended");
     let script = format!(
         "unshare -T --monotonic 100000 --boottime 100000 suspended {arguments} > out & p=$!
-         until [ -s out ]; do sleep 0.02; done
+         await test -s out
          for to in {route}; do afield move $p $to > log 2>&1 || cat log; done
          touch enough; wait $p; cat out"
     );
@@ -52,9 +52,9 @@ fn a_pause_does_not_hold_up_a_drain() {
     let script = format!(
         "set -e; for i in 1 2; do
              unshare -T --monotonic 100000 --boottime 100000 suspended 5000 unprivileged > $i &
-             until [ -s $i ]; do sleep 0.02; done; afield move $! node >&2
+             await test -s $i; afield move $! node >&2
          done
-         kill {0}; while ps -o stat= {0} | grep -qv Z; do sleep 0.02; done
+         kill {0}; await not eval 'ps -o stat= {0} | grep -qv Z'
          for p in $(jobs -p); do basename $(readlink /proc/$p/exe); kill -9 $p; done; wait",
         arena.node_pid().unwrap()
     );
@@ -155,7 +155,7 @@ fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
     arena.install_program("holder");
     fs::write(memory.processes(), arena.node_pids()[0].to_string()).unwrap();
     let script = "afield run --on node holder big 545 &
-        while kill -0 $! && ! afield log | grep 'is short of memory: process'; do sleep 0.1; done
+        is_short() { afield log | grep 'is short of memory: process'; }; await is_short
         touch big.end; wait $!";
     assert!(arena.output(script).contains("has moved to home"));
     arena.expect_clean();

@@ -4,6 +4,7 @@
 mod first_process;
 mod forks;
 mod identity;
+mod idle_agent;
 mod jobs;
 mod known;
 mod limits;

@@ -182,7 +182,7 @@ fn a_killed_jobs_output_arrives_before_wait_returns() {
     let job = start(
         &arena,
         r#""$@" python3 ends.py fills > log & job=$!
-        until grep -qs wrote log; do sleep 0.05; done
+        await grep -qs wrote log
         kill -KILL $job; wait $job; echo $? $(stat -c %s log)"#,
     );
     leave(&mut arena, &["fills"]);
@@ -204,7 +204,7 @@ fn later_output_is_kept_under_its_name_and_announced_once() {
     until("the job's end", || (!job.is_alive()).then_some(()));
     arena.start_relay(&[]);
 
-    let check = r#"until "$1" ps 2>&1 | grep 'afield recover'; do sleep 0.1; done
+    let check = r#"set -e; await eval "$1 ps 2>&1 | grep 'afield recover'"
         [ -z "$("$@" true 2>&1)$(< log)" ]"#;
     start(&arena, check).wait().expect_exit(0);
     until("the entry", || {

@@ -20,7 +20,7 @@ fn until_reported(arena: &Arena) {
 /// Waits until the copies, in the directory `copies`, pass `check`.
 fn until_recovered(arena: &Arena, check: &str) {
     let script = format!(
-        r#"until rm -rf copies && "$1" recover --to copies > /dev/null && {check}; do sleep 0.2; done"#
+        r#"is_recovered() {{ rm -rf copies && "$1" recover --to copies > /dev/null && {check}; }}; await is_recovered "$@""#
     );
     start(arena, &script).wait().expect_exit(0);
 }
@@ -149,7 +149,7 @@ fn a_start_that_an_outage_delays_gets_the_current_clocks() {
     let mut arena = arena("");
     let script = r#"
         mkfifo up hold; exec 3<> hold; "$@" sh -c 'echo > up; read line' <&3 & read < up; echo connected
-        until test -e cut; do sleep 0.05; done
+        await test -e cut
         now='import time; print(int(time.monotonic()))'
         "$@" python3 -c "$now" > there 2> said &
         sleep 6; here=$(python3 -c "$now"); echo delayed
@@ -226,7 +226,7 @@ fn a_failed_write_in_the_background_is_reported() {
         &arena,
         r#"exec 3>&1
         { "$@" sh -c 'python3 work.py logs &' 2>&1 && echo exited >&3; } | grep 'logs.log": File too large' &&
-        "$1" ps 2>&1 | grep 'in the background.*logs.log' && [ -z "$("$1" ps 2>&1 | grep background)" ]"#,
+        "$1" ps 2>&1 | grep 'in the background.*logs.log' && "$1" ps > again 2>&1 && ! grep background again"#,
     );
     job.until_output("exited");
     fail_spooled_writes(&mut arena);
@@ -297,7 +297,7 @@ fn a_killed_job_holds_its_lock_while_its_writes_arrive() {
     let job = start(
         &arena,
         r#""$@" python3 locked.py fills & job=$!
-        until [ -s log ]; do sleep 0.1; done
+        await test -s log
         python3 locked.py waiter > seen & kill -KILL $job
         wait $job; echo $? $(stat -c %s log); wait; cat seen"#,
     );
@@ -529,7 +529,7 @@ fn orphans_are_shown(restarts: bool) {
     start(&arena, &check).wait().expect_exit(0);
     kill_process(other, Signal::USR1).unwrap();
     let check = r#"set -e; "$@" true
-        while "$1" ps | grep other; do sleep 0.2; done
+        await not eval "$1 ps | grep other"
         "$1" recover --end $("$1" ps | awk '/first/ { print $1 }')
         [ "$("$1" ps --json)" = '[]' ]"#;
     start(&arena, check).wait().expect_exit(0);

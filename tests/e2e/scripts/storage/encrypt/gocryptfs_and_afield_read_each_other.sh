@@ -22,7 +22,7 @@ LAYERS="--encrypt vault --password-file $HOME/password"
 tar cS --xattrs sample | job tar x --xattrs -C vault
 unshare -rm sh -ec 'gocryptfs -q -nosyslog -passfile ~/password vault mounted > /dev/null 2>&1; trap "umount mounted" EXIT
             cp -a sample mounted/theirs; sh -c "$0" mounted/sample' "$summary" | diff -a - <(echo "$expected")
-job sh -c "$summary" vault/theirs | diff -a - <(echo "$expected")
+equal "$(job sh -c "$summary" vault/theirs)" "$expected"
 (($(du -sk vault | cut -f 1) < 2000))
 job test ! -e ~/password
 $afield agent stop > /dev/null 2>&1

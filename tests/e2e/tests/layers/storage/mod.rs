@@ -12,9 +12,7 @@ use afield_e2e::{Arena, Case, Mode, require};
 /// `job` runs a command with the `afield run` options in `$LAYERS`, or natively if `$AF` is empty. `state`
 /// prints the metadata of all files in the working directory, so that a test can detect any change.
 const PRELUDE: &str = r#"
-set -eEu
-# The message differs between the two runs of a case, so that failing in both does not pass.
-trap 'echo "failed${AF:+ afield}: $BASH_COMMAND" >&2' ERR
+set -eu
 afield=${AF%% *} LAYERS=--scratch
 job() { ${AF/ run / run $LAYERS } "$@"; }
 changes() { [ -z "$AF" ] || $afield changes "$@" 2> ~/messages || { cat ~/messages >&2; false; }; }

@@ -276,7 +276,7 @@ fn a_rerun_does_not_undo_the_reads_of_another_process() {
     let mut arena = cluster(1);
     install(&arena, "read line <&3; pause");
     let command = "seq 9 > input; exec 3< input; $A run --retry 1 --on node ./program &
-        until [ -s paused ]; do sleep 0.05; done; read line <&3; echo $line; wait $!; echo $?; head -1 <&3";
+        await test -s paused; read line <&3; echo $line; wait $!; echo $?; head -1 <&3";
     let mut job = arena.start(&script(&arena, command));
     job.until_output("2\n");
 

@@ -1,4 +1,7 @@
-//! The harness fails tests that would otherwise pass without testing anything.
+//! The harness fails tests that would otherwise pass without testing anything, and keeps tests apart.
+
+mod isolation;
+mod scripts;
 
 use std::panic::catch_unwind;
 

@@ -83,8 +83,7 @@ fn among_many_guests_only_a_busy_pipe_starts_a_search() {
         (0..4).for_each(|_| pipe_to("echo", "read line"));
         pipe_to("seq 20", "while read line; do :; done");
 
-        let searches = arena
-            .output("until grep -o 'searching for .*' $AFIELD_RUNTIME_DIR/agent.log; do sleep 0.02; done");
+        let searches = arena.output("await grep -o 'searching for .*' $AFIELD_RUNTIME_DIR/agent.log");
         assert_eq!(searches, "searching for the readers of 1 pipes\n");
     });
 }
