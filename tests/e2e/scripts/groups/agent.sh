@@ -67,7 +67,7 @@ a_busy_agent_refuses() {
 
 an_agent_in_the_foreground_stays() {
     afield agent run & local process=$!
-    until [ "$(agent)" = $process ]; do kill -0 $process; sleep 0.02; done
+    await eval '[ "$(agent)" = $process ]'
     says 125 'started by hand' with $own 4242 $run true
     afield agent stop
     wait $process

@@ -48,7 +48,6 @@ pub fn run_with_groups(mode: Mode, script: &str) {
     };
     arena.output(&format!(
         r#"set -eu -o pipefail
-        trap 'echo "failed: $BASH_COMMAND" >&2' ERR; set -E
         own=$(id -g) node={node} top=$PWD
         with() {{ "$top/setpriv" --regid "$1" --groups "$2" "${{@:3}}"; }}
         {script}"#
