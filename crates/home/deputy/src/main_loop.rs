@@ -14,6 +14,7 @@ use afield_link::control::Setting;
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire;
 use afield_linux::{Errno, Pid};
+use afield_pause_points::PausePoint;
 use afield_proto::channel::{ChannelError, Incoming, Received};
 use afield_proto::messages::{FromDeputy, LockRequest, LossCause, Lost, RestoreSpec, ToDeputy};
 use afield_proto::runtime::RuntimeDir;
@@ -554,6 +555,7 @@ impl Deputy {
 
     /// Prints the pending notices, and terminates like the guest.
     fn exit(&self, status: i32) -> ! {
+        PausePoint::DeputyExit.reach();
         self.user.await_notices();
         let status = relayed_keys::release(&self.channel).unwrap_or(status);
         caller_group::end();

@@ -24,6 +24,7 @@ use afield_link::wall_clock::{Skew, now_ms};
 use afield_link::wire::{self, Hello, MountPoint, SessionRefusal, Welcome};
 use afield_link::{PROTOCOL, packets, platform};
 use afield_linux::arch::Platform;
+use afield_pause_points::PausePoint;
 use afield_rpc::{BindError, endpoint};
 use afield_sync::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -331,6 +332,7 @@ impl Dialer {
         deadline: Instant,
         refused_since: &mut Option<Instant>,
     ) -> Result<Arc<dyn ByteStream>, RedialError> {
+        PausePoint::AgentReconnect.reach();
         let left = deadline.saturating_duration_since(Instant::now());
         let since = refused_since.take().unwrap_or_else(Instant::now);
         match self.connect(session, left.clamp(Duration::from_millis(1), REDIAL_TIME_MAX)) {

@@ -34,6 +34,7 @@ use afield_link::upgrade::{self, Side};
 use afield_linux::Pid;
 use afield_linux::clone;
 use afield_linux::process::exit;
+use afield_pause_points::PausePoint;
 use afield_text::counted;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
@@ -726,6 +727,7 @@ fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identit
         let Some(socket) = descriptor.map(TcpStream::from) else {
             continue;
         };
+        PausePoint::SessionReconnect.reach();
         let identity = identity.clone();
         carrier.offer(move |deadline| {
             let mut socket = socket;

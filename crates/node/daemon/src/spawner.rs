@@ -17,6 +17,7 @@ use afield_intercept::{SupervisorState, notify};
 use afield_link::resources::NodeDirectory;
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, pidfd};
+use afield_pause_points::PausePoint;
 use afield_proxies::Handles;
 use afield_rpc::Answer;
 use afield_sync::mpsc::{Sender, sync_channel};
@@ -403,6 +404,7 @@ impl Spawner {
         }
 
         sockets::pass_credentials(&ours).map_err(step("SO_PASSCRED"))?;
+        PausePoint::SessionSpawn.reach();
         self.sandbox
             .spawn(spawn, seekable, &theirs)
             .map_err(|error| failure("asking the sandbox's init", Errno::from(&error)))?;
@@ -416,6 +418,7 @@ impl Spawner {
         let tid = hello
             .sender
             .ok_or_else(|| failure("identity of the guest", Errno::EIO))?;
+        PausePoint::SessionSeize.reach();
         let (answer, answered) = sync_channel(1);
         self.supervisor.tracer.send(Order::Seize {
             pid: spawn.pid,
@@ -462,6 +465,7 @@ impl Spawner {
             .take_listener(spawn.pid, tid, RawFd::from_le_bytes(number))
             .map_err(step("taking the filter's listener"))?;
         notify::start(&self.supervisor, listener, spawn.is_spread).map_err(step("starting a thread"))?;
+        PausePoint::SessionExecute.reach();
         ours.write_all(b"x").map_err(step("start of the guest"))?;
 
         // A successful `execve` closes the channel.

@@ -2,6 +2,7 @@
 
 mod neighbour;
 mod nodes;
+mod pause_points;
 mod shells;
 mod shortcuts;
 

@@ -14,6 +14,7 @@ use afield_life::moves::{Move, Outcome, Step};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_linux::Pid;
 use afield_linux::arch::cpu::Cpu;
+use afield_pause_points::PausePoint;
 use afield_proto::reports::{Moved, Progress};
 use afield_sched::PrecopyRounds;
 use tracing::debug;
@@ -367,6 +368,7 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
                 .wait(self.refusal.clone(), self.watch.watcher.get_mut())?,
             Step::Create => self.create()?,
             Step::Copy => {
+                PausePoint::AgentMoveCopy.reach();
                 for index in 0..self.members.len() {
                     let before = self.bytes();
                     self.members[index].1 +=
@@ -388,6 +390,7 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
             }
 
             Step::Commit(index) => {
+                PausePoint::AgentMoveCommit.reach();
                 let pid = self.member(index)?;
                 self.source.commit(pid).map_err(|why| blame(self.pid, pid, why))?;
             }
@@ -407,7 +410,10 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
                     debug!("killing process {pid}: {error}");
                 }
             }
-            Step::Run => *self.starts = self.target.run(&self.arrived),
+            Step::Run => {
+                PausePoint::AgentMoveRun.reach();
+                *self.starts = self.target.run(&self.arrived);
+            }
 
             Step::GiveUp => self.refusal = give_up(self.retry_policy, self.target, self.refusal.clone()),
             Step::Resume => self.source.resume(),

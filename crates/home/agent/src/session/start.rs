@@ -6,6 +6,7 @@ use std::sync::Arc;
 use afield_file_service::files::DescriptorUsage;
 use afield_link::wire::{DESCRIPTORS_MAX, Inherited, SpawnError, plain_error};
 use afield_linux::Errno;
+use afield_pause_points::PausePoint;
 use afield_proto::activity::GuestEvent;
 use afield_proto::channel::Incoming;
 use afield_proto::messages::{LossCause, RunRequest, ToDeputy};
@@ -169,6 +170,7 @@ pub fn start_job(
         session.outages.remind_of_stale_reads(pid)?;
     }
 
+    PausePoint::AgentStart.reach();
     send_start(session, &entry, request)
 }
 

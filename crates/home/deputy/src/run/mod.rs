@@ -17,6 +17,7 @@ use afield_link::frame::Kind;
 use afield_link::wire::{self, Spawn, SpawnError};
 use afield_linux::seccomp::{LISTENER_REMEDY, LISTENER_TAKEN};
 use afield_linux::{Errno, Pid};
+use afield_pause_points::PausePoint;
 use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::messages::{Greeting, LossCause, Lost, Request, RunRequest, SANDBOXES_MAX, ToDeputy};
 use afield_proto::place::Place;
@@ -540,6 +541,7 @@ impl Attempt<'_> {
             signals::set_blocked(mask);
             return Err(error);
         }
+        PausePoint::DeputyStart.reach();
         self.become_deputy(snapshot, channel, runtime, incoming, handle_first, title)
     }
 

@@ -14,6 +14,7 @@ use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
 use afield_link::migration::Refusal;
 use afield_link::wire::Inherited;
 use afield_linux::Pid;
+use afield_pause_points::PausePoint;
 use afield_proto::channel::Received;
 use afield_proto::messages::{FromDeputy, RestoreSpec, ToDeputy};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -328,6 +329,7 @@ impl Migration<'_> {
             }
         }
 
+        PausePoint::AgentMoveRestore.reach();
         let id = ThreadId {
             outer: pid,
             inner: self.deputy.pid,

@@ -6,6 +6,7 @@ use std::time::Instant;
 use afield_life::home::Phase;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
+use afield_pause_points::PausePoint;
 use afield_proto::messages::ToDeputy;
 use afield_streams::table::Exit;
 use tracing::debug;
@@ -64,6 +65,7 @@ impl Deaths {
 
     /// Handles a guest's exit, and leaves the messages to deputies [queued](crate::session::guests::channels::Channels::queue).
     pub(crate) fn queue_exit(&self, exit: Exit) -> Result<(), SessionError> {
+        PausePoint::AgentExit.reach();
         if self.guests.streams().defer_exit(exit) || self.defers_exit(exit) {
             return Ok(());
         }
