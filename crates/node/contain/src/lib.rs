@@ -21,6 +21,9 @@
 //! When the first process has ended, the relay sends what is left, and the session reports that process's status as the relay's. If other
 //! members remain, the relay forks first. Its child, the *heir*, takes them over, with a deputy of its own.
 //!
+//! Until the job is prepared, a failure is the answer to home's request to start it. After that, the relay reports its failures to init, and
+//! init to the session. The session tells the user, kills both, and reports status 125. It does the same if init dies without a word.
+//!
 //! # Differences from Linux
 //!
 //! `docs/reference/contained-jobs.md` lists those that programs commonly meet. These are the rarer ones.

@@ -39,6 +39,8 @@ pub(crate) enum ToRelay {
 pub(crate) enum FromRelay {
     /// A message for the user.
     Notice(String),
+    /// The relay cannot continue, for this reason.
+    Failed(String),
     Flushed(Stop),
     /// Answers [`ToRelay::End`] with the heir's pid.
     Ended(Result<Option<Pid>, Errno>),

@@ -1,5 +1,5 @@
 //! The session's thread for each contained job. It serves the job's init, and applies a lender's limits to processes whose
-//! creation the session does not see.
+//! creation the session does not see. Whatever keeps a job from finishing ends this thread, which then tells the user and ends the job.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -22,6 +22,7 @@ use afield_link::deferred::Scope;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
 use afield_linux::{Errno, Pid};
+use afield_pause_points::PausePoint;
 use afield_trace::{JobEnd, Order, Tracer};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::debug;
@@ -59,6 +60,10 @@ struct Monitor {
     mounts: Vec<u64>,
     /// Set if the home's guests are limited. The relay's place is that of the first process.
     quota: Option<(Quota, Vec<QuotaPermit>)>,
+    /// Whether the relay has got the job's result.
+    has_finished: bool,
+    /// The reason for which the thread has ended.
+    error: Option<io::Error>,
 }
 
 /// Starts a job whose relay is ready.
@@ -69,6 +74,7 @@ pub(crate) fn start(
     (channel, joined): (Channel<ToInit, FromInit>, Option<(Membership, OwnedFd)>),
     (limits, quota): (&Limits, &Quota),
 ) -> io::Result<()> {
+    PausePoint::SessionContain.reach();
     let mut memory_mounts = Vec::new();
     let received = loop {
         match channel.receive_with()? {
@@ -116,6 +122,8 @@ pub(crate) fn start(
         inherited,
         mounts,
         quota: limits.guests.map(|_| (quota.clone(), Vec::new())),
+        has_finished: false,
+        error: None,
     };
 
     let home_ports = spawn
@@ -136,15 +144,18 @@ pub(crate) fn start(
         held: Default::default(),
     }
     .start()?;
-    threads::start("contained", move || {
-        let Err(error) = monitor.run();
-        debug!("the init of job {} has ended: {error}", monitor.relay);
-    })?;
 
+    // The tracer must know the job before the monitor can end it.
     let (pid, program, arguments) = (spawn.pid, spawn.program.clone(), spawn.arguments.clone());
     in_tracer(supervisor, move |tracer| {
         tracer.begin_job(pid, job, &program, &arguments)
+    })?;
+    threads::start("contained", move || {
+        let Err(error) = monitor.run();
+        let error = monitor.error.insert(error);
+        debug!("the init of job {} has ended: {error}", monitor.relay);
     })
+    .map(drop)
 }
 
 /// Lists the mounts so that each follows its parent, and one that covers its parent follows that one's other children.
@@ -188,6 +199,7 @@ impl Monitor {
                 )
             })? > 0
             {
+                PausePoint::SessionReceive.reach();
                 let (message, received) = self.job.channel.receive_with()?;
                 self.handle(message, received.descriptor)?;
             }
@@ -239,6 +251,7 @@ impl Monitor {
                 .home
                 .notice(relay, text)
                 .map_err(io::Error::other),
+            FromInit::Failed(why) => Err(io::Error::other(why)),
             FromInit::Stopped { signal, is_relayed } => in_tracer(&self.supervisor, move |tracer| {
                 tracer.stop_guest(relay, signal, is_relayed)
             }),
@@ -266,7 +279,6 @@ impl Monitor {
 
     fn finish(&mut self, outcome: JobEnd, heir: Option<Pid>) -> io::Result<()> {
         let relay = self.relay;
-        let proxies = &self.supervisor.proxies;
         if self.job.is_shared() {
             // Another job's daemon may have stored this one's results in a mapping. Its other writes precede the exit anyway.
             if self.supervisor.tree.has_mappings() {
@@ -275,24 +287,63 @@ impl Monitor {
             heir.inspect(|heir| self.stop_holding(*heir));
         }
 
-        if let Some(heir) = heir {
-            if !in_tracer(&self.supervisor, move |tracer| {
-                tracer.relays.transfer(relay, heir)
-            })? {
-                return Err(Errno::ESRCH.into());
-            }
-            self.relay = heir;
+        let end = move |tracer: &mut Tracer| tracer.end_relay(relay, outcome);
+        let Some(heir) = heir else {
+            self.has_finished = true;
+            return in_tracer(&self.supervisor, end);
+        };
 
-            // Requests that have been attributed to the relay are then in the tables.
-            drain_requests(&self.files)?;
-            proxies.pass_to_heir(relay, heir, &self.inherited)?;
-            while proxies.restart_operations(relay)
-                | self.supervisor.calls.restart_calls(relay, &self.listener)
-            {
-                std::thread::sleep(RESTART_INTERVAL);
-            }
+        if !in_tracer(&self.supervisor, move |tracer| {
+            tracer.relays.transfer(relay, heir)
+        })? {
+            return Err(io::Error::other(
+                "its relay was killed while its first process ended",
+            ));
         }
-        in_tracer(&self.supervisor, move |tracer| tracer.end_relay(relay, outcome))
+        self.relay = heir;
+
+        // Nothing else would end the former relay.
+        let passed = self.pass_to_heir(relay, heir);
+        in_tracer(&self.supervisor, end).and(passed)
+    }
+
+    fn pass_to_heir(&self, relay: Pid, heir: Pid) -> io::Result<()> {
+        // Requests that have been attributed to the relay are then in the tables.
+        drain_requests(&self.files)?;
+
+        let proxies = &self.supervisor.proxies;
+        proxies.pass_to_heir(relay, heir, &self.inherited)?;
+        while proxies.restart_operations(relay) | self.supervisor.calls.restart_calls(relay, &self.listener) {
+            std::thread::sleep(RESTART_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Ends a job that will not finish. Unless it has been killed, the user learns why, and its status is 125.
+    fn abort(&self) -> io::Result<()> {
+        let (relay, job) = (self.relay, Arc::clone(&self.job));
+        let has_failed = in_tracer(&self.supervisor, move |tracer| tracer.relays.fail(relay, &job));
+
+        // The members still have standard error open.
+        let told = match has_failed {
+            Ok(false) => Ok(()),
+            Ok(true) | Err(_) => self.supervisor.context.home.notice(relay, self.explain()),
+        };
+
+        let job = Arc::clone(&self.job);
+        in_tracer(&self.supervisor, move |tracer| tracer.abort_relay(relay, &job))?;
+        told.map_err(io::Error::other)
+    }
+
+    fn explain(&self) -> String {
+        let why = match &self.error {
+            Some(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                "its init process was killed; check whether the node lacks memory, or another job kills `afield-init`".to_owned()
+            }
+            Some(error) => error.to_string(),
+            None => "the node cannot start a thread for it; check the load and `ulimit -u` there".to_owned(),
+        };
+        format!("the contained job cannot continue: {why}")
     }
 
     /// Ends the effect of `--own` for the daemons of a job. The user's promise has ended with that job, and they may stay for hours.
@@ -321,17 +372,8 @@ impl Monitor {
             match quota.take() {
                 Ok(seat) => seats.push(seat),
                 Err(most) => {
-                    let text = format!(
-                        "ending a contained job of {} processes: {}",
-                        needed + 1,
-                        limit_message(most)
-                    );
-                    self.supervisor
-                        .context
-                        .home
-                        .notice(self.relay, text)
-                        .map_err(io::Error::other)?;
-                    return Err(Errno::EAGAIN.into());
+                    let why = format!("it has {} processes: {}", needed + 1, limit_message(most));
+                    return Err(io::Error::other(why));
                 }
             }
         }
@@ -340,8 +382,12 @@ impl Monitor {
 }
 
 impl Drop for Monitor {
-    /// A relay whose init has died exits with status 125.
     fn drop(&mut self) {
+        if !self.has_finished
+            && let Err(error) = self.abort()
+        {
+            debug!("ending job {}: {error}", self.relay);
+        }
         self.job.kill();
         self.supervisor.tree.mounts.remove_copies(&self.mounts);
     }

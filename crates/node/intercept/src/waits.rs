@@ -12,6 +12,7 @@ use afield_guests::sys::signals::{self, info};
 use afield_link::frame::Kind;
 use afield_link::wire::{RUSAGE_BYTES, Usage};
 use afield_linux::{Errno, Pid};
+use afield_pause_points::PausePoint;
 use afield_trace::{CallAnswer, Order};
 use tracing::debug;
 
@@ -181,13 +182,16 @@ pub(crate) fn kill(calls: &Calls, pid: Pid) -> bool {
         families.defer_all_to_home()
     };
     forward_later(calls, left);
-    calls.context.guests.job(pid).inspect(|job| job.kill());
+
     let leader = calls.context.guests.leader_of(pid);
     if let Some(leader) = leader
         && let Err(error) = signals::kill(leader, libc::SIGKILL)
     {
         debug!("killing {pid}: {error}");
     }
+
+    // An init that died before its relay had the signal would count as a failure.
+    calls.context.guests.job(pid).inspect(|job| job.kill());
     leader.is_some()
 }
 
@@ -212,6 +216,7 @@ pub fn record_fork(calls: &Calls, maker: Pid, pid: Pid, exit_signal: Option<i32>
 
 /// Reports a guest's exit, first to home and then to the guest's parent.
 pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
+    PausePoint::SessionExit.reach();
     let _order = calls.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = calls.families.lock().ended(pid, status, usage);

@@ -1,4 +1,7 @@
 //! Ties the members of a contained job to the life of its relay: they stop when it does, and end before it.
+//!
+//! A relay's death is reported only when the session has finished with its init, so that no message for the
+//! user comes too late.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,14 +9,18 @@ use std::time::Duration;
 
 use afield_abi::usage::Usage;
 use afield_context::Context;
-use afield_guests::contained::{Hold, ToInit};
+use afield_guests::contained::{Hold, Job, ToInit};
+use afield_guests::sys::signals::bit;
 use afield_linux::Pid;
+use afield_linux::proc::Status;
 use afield_linux::ptrace::WaitEvent;
 use afield_proxies::Proxies;
 
-use crate::Tracees;
+use crate::{Tracees, log_send_error};
 
 const END_INTERVAL: Duration = Duration::from_millis(2);
+/// The wait status of a job that afield itself has ended.
+const OWN_FAILURE: i32 = libc::W_EXITCODE(125, 0);
 
 /// How a contained job has ended.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +45,10 @@ struct Relay {
     outcome: Option<JobEnd>,
     /// The relay's death, until its members are gone too.
     end: Option<WaitEvent>,
+    /// Whether the session has yet to read all of init's messages.
+    is_monitored: bool,
+    /// Whether the job's status is [`OWN_FAILURE`], however the relay dies.
+    has_failed: bool,
 }
 
 impl Relays {
@@ -50,7 +61,11 @@ impl Relays {
     }
 
     pub(crate) fn add(&mut self, pid: Pid) {
-        self.relays.insert(pid, Relay::default());
+        let relay = Relay {
+            is_monitored: true,
+            ..Relay::default()
+        };
+        self.relays.insert(pid, relay);
     }
 
     /// Makes `heir` the relay of a job. Returns false if either has died.
@@ -65,9 +80,39 @@ impl Relays {
     }
 
     pub(crate) fn set_outcome(&mut self, pid: Pid, outcome: JobEnd) {
-        self.relays
-            .entry(pid)
-            .and_modify(|relay| relay.outcome = Some(outcome));
+        if let Some(relay) = self.relays.get_mut(&pid) {
+            (relay.outcome, relay.is_monitored) = (Some(outcome), false);
+        }
+    }
+
+    /// Returns the relay of `job`, unless it is gone, or home has started another job with its pid.
+    fn of_job(&mut self, pid: Pid, job: &Arc<Job>) -> Option<&mut Relay> {
+        let current = self.context.guests.job(pid)?;
+        self.relays.get_mut(&pid).filter(|_| Arc::ptr_eq(&current, job))
+    }
+
+    /// Records that a job will not finish. Returns whether that needs an explanation, which it does not if the relay has been killed.
+    pub fn fail(&mut self, pid: Pid, job: &Arc<Job>) -> bool {
+        // The signal stays pending for the process until that is reaped.
+        let leader = self.context.guests.leader_of(pid);
+        let pending = leader.and_then(|leader| Status::of(leader).ok()?.mask("ShdPnd"));
+        let Some(relay) = self.of_job(pid, job) else {
+            return false;
+        };
+
+        relay.has_failed = match relay.end {
+            Some(end) => libc::WIFEXITED(end.status),
+            None => pending.is_none_or(|pending| pending & bit(libc::SIGKILL) == 0),
+        };
+        relay.has_failed
+    }
+
+    /// Allows the report of a relay's death. Returns whether the relay has yet to die.
+    pub(crate) fn stop_monitoring(&mut self, pid: Pid, job: &Arc<Job>) -> bool {
+        self.of_job(pid, job).is_some_and(|relay| {
+            relay.is_monitored = false;
+            relay.end.is_none()
+        })
     }
 
     /// Handles the death of a guest. Returns whether its report must wait, because its members could still change files.
@@ -75,6 +120,11 @@ impl Relays {
         let Some((relay, job)) = self.relays.get_mut(&pid).zip(self.context.guests.job(pid)) else {
             return false;
         };
+
+        // A relay exits only if it or its init has failed, and the explanation is still to come.
+        if relay.is_monitored && libc::WIFEXITED(event.status) {
+            log_send_error(self.context.home.keep_stderr(pid));
+        }
 
         job.kill();
         relay.end = relay.outcome.is_none().then_some(*event);
@@ -119,8 +169,16 @@ impl Relays {
         for (&pid, relay) in self.relays.iter_mut().filter(|(_, relay)| relay.end.is_some()) {
             // Even a killed member waits for its requests to the deputy.
             self.proxies.end_requests_of(pid);
-            if self.context.guests.job(pid).is_none_or(|job| job.has_ended()) {
-                ended.extend(relay.end.take().map(|event| (pid, event)));
+
+            let is_over =
+                !relay.is_monitored && self.context.guests.job(pid).is_none_or(|job| job.has_ended());
+            if let Some(event) = relay.end.take_if(|_| is_over) {
+                let status = if relay.has_failed {
+                    OWN_FAILURE
+                } else {
+                    event.status
+                };
+                ended.push((pid, WaitEvent { status, ..event }));
             }
         }
         ended

@@ -193,6 +193,13 @@ impl Tracer {
         self.tracees.kill(pid);
     }
 
+    /// Ends the relay of a `job` that will not finish. It may be waiting for home or for this kill, and so not notice the end of its init.
+    pub fn abort_relay(&mut self, pid: Pid, job: &Arc<Job>) {
+        if self.relays.stop_monitoring(pid, job) {
+            self.tracees.kill(pid);
+        }
+    }
+
     /// Returns how long the tracer may sleep before it must look for changes that raise no event.
     fn poll_interval(&self) -> Option<Duration> {
         let intervals = [

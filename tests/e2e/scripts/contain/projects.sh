@@ -86,6 +86,7 @@ killed_init() {
     stay second 2> message
     run sh -c 'kill -KILL $(cut -d" " -f4 /proc/$0/stat)' $(cut -d' ' -f2 second)
     ends_with 125 $job
+    grep -q 'its init process was killed' message
     has_states second 'gone gone'
     has_states first 'S S'
     stop

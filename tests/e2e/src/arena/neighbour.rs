@@ -12,7 +12,8 @@ const SCRIPT: &str =
     "cd /; trap 'echo continued' CONT; echo ready; while :; do sleep 1000 & wait $!; done # neighbour";
 
 /// The tests that have their own project, stop the agent, or check that a job's container is its own, by the start of their names.
-const EXEMPT: [&str; 6] = [
+const EXEMPT: [&str; 7] = [
+    "contain::failures::",
     "contain::projects::",
     "contain::services::nscd",
     "contain::a_lent_node_confines_it",

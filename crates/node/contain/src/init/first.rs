@@ -80,9 +80,12 @@ impl First {
         ))
     }
 
-    /// Lets the process execute its program.
+    /// Lets the process execute its program. If it has been killed, that is the job's result.
     pub fn release(self) -> io::Result<()> {
-        self.channel.send(&())
+        match self.channel.send(&()) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            sent => sent,
+        }
     }
 }
 

@@ -32,6 +32,7 @@ use afield_link::wire::SpawnError;
 use afield_linux::Pid;
 use afield_linux::process::{close_all_but, exit};
 use afield_linux::seccomp::Listener;
+use afield_pause_points::PausePoint;
 use rustix::event::{PollFd, PollFlags};
 
 use self::connections::Connections;
@@ -128,11 +129,14 @@ impl Init {
         crate::spawn(move || work(&init).unwrap_or_else(|error| init.fail(&error)))
     }
 
+    /// Has the session end the job. Until it has told the user why, the members must keep standard error open.
     fn fail(&self, error: &io::Error) -> ! {
-        // A closed channel means that the job is being killed.
+        // A closed channel means that another process has been killed, which the session explains if necessary.
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         if !matches!(error.kind(), UnexpectedEof | BrokenPipe | ConnectionReset) {
-            self.tell_user(format!("the contained job cannot continue: {error}"));
+            self.report(&FromInit::Failed(error.to_string()));
+            // The job ends either way.
+            let _ = self.session.await_close();
         }
         self.end()
     }
@@ -218,6 +222,8 @@ impl MainLoop {
         let (first, listener) = First::prepare(settings, hidden, slave.as_ref(), program)?;
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
 
+        let notifications = services::bind_notifications(settings).step("creating NOTIFY_SOCKET")?;
+
         let init = Arc::new(Init {
             connections: Connections::new(&settings.containment.ports, ticket.is_some())
                 .step("reserving the ports of --home-port (see `afield ps` for the container's servers)")?,
@@ -232,6 +238,7 @@ impl MainLoop {
             home_name,
         });
 
+        PausePoint::InitSetup.reach();
         for (scope, root) in &init.mounts.in_memory {
             init.session
                 .send_with(&FromInit::MemoryMount(*scope), root)
@@ -247,9 +254,10 @@ impl MainLoop {
                 |master| relay.send_with(&prepared, master),
             )
             .step("reporting to the relay")?;
-        if let Some(address) = &settings.containment.notify_socket {
-            let name = crate::notify_socket(settings.containment, settings.pid);
-            services::relay_notifications(&init, &name, address).step("creating NOTIFY_SOCKET")?;
+
+        // The relay expects no error from here on, so a further step may fail only if the relay is gone.
+        if let Some((message, socket)) = notifications {
+            relay.send_with(&message, socket).step("reporting to the relay")?;
         }
 
         Ok(Self {
@@ -332,7 +340,9 @@ impl MainLoop {
         self.init.relay.send(&ToRelay::Start)?;
 
         self.init.spawn(move |init| {
-            publishing::start(init)?;
+            PausePoint::InitStart.reach();
+            // Returning would drop the first process, whose exit could pass for the job's result.
+            publishing::start(init).unwrap_or_else(|error| init.fail(&error));
             first.map_or(Ok(()), First::release)
         })
     }
@@ -341,6 +351,7 @@ impl MainLoop {
         self.processes.are_leftovers |= matches!(message, FromRelay::Ended(_));
         match message {
             FromRelay::Notice(text) => self.init.tell_user(text),
+            FromRelay::Failed(why) => return Err(io::Error::other(format!("its relay has failed: {why}"))),
             FromRelay::Flushed(stop) if self.processes.first_stop.is_active() => self.init.report_stop(stop),
             FromRelay::Flushed(_) => {}
             FromRelay::Ended(_) if self.phase == Phase::Finished => {}
@@ -368,6 +379,7 @@ impl MainLoop {
     }
 
     fn finish(&mut self, status: i32, heir: Option<Pid>) -> io::Result<()> {
+        PausePoint::InitFinish.reach();
         self.init.report(&FromInit::Finished {
             status,
             usage: sys::usage_of_children()?,

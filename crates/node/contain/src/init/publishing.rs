@@ -22,7 +22,6 @@ use afield_link::ports::{PortPair, PortReport, Ports};
 use afield_link::wire::plain_error;
 use afield_linux::{Errno, Pid};
 use afield_sync::Mutex;
-use rustix::event::{PollFd, PollFlags};
 use rustix::net::{self, Shutdown, ipproto, sockopt};
 
 use super::Init;
@@ -115,7 +114,7 @@ impl State {
         let listener = Arc::clone(&publication.listener);
         self.publications.remove(&port);
         net::shutdown(&*listener, Shutdown::Write)?;
-        crate::wait(vec![PollFd::new(&*listener, PollFlags::empty())], None).map(drop)
+        listener.await_close()
     }
 
     /// Adds `server` to the publication on one of the `candidates`, or else starts one on the first that home can bind. Returns home's port.

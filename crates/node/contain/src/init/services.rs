@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::os::fd::OwnedFd;
 
 use afield_guests::contained::MemberCall;
 use afield_linux::proc;
@@ -9,6 +10,7 @@ use rustix::fs::{FileType, OFlags};
 use rustix::net::{self, AddressFamily, SocketType};
 
 use super::{Init, calls};
+use crate::Settings;
 use crate::messages::{Address, ToRelay};
 use crate::services::{Cookie, Service, find_cookie, notify_address};
 
@@ -60,11 +62,15 @@ fn cookie(init: &Init, call: &MemberCall, display: &str) -> Option<Cookie> {
     find_cookie(&bytes, &init.home_name, display.as_bytes())
 }
 
-/// `sd_notify` names its socket in a `sendmsg`, which is not intercepted. The job therefore gets one of this `name` that leads to
-/// home's `address`.
-pub(super) fn relay_notifications(init: &Init, name: &str, address: &[u8]) -> io::Result<()> {
+/// `sd_notify` names its socket in a `sendmsg`, which is not intercepted. The job therefore gets one of its own. Also returns the
+/// message with which the relay makes it lead home.
+pub(super) fn bind_notifications(settings: &Settings) -> io::Result<Option<(ToRelay, OwnedFd)>> {
+    let Some(address) = &settings.containment.notify_socket else {
+        return Ok(None);
+    };
+
+    let name = crate::notify_socket(settings.containment, settings.pid);
     let socket = net::socket(AddressFamily::UNIX, SocketType::DGRAM, None)?;
     net::bind(&socket, &notify_address(name.as_bytes())?)?;
-    init.relay
-        .send_with(&ToRelay::Notifications(address.to_vec()), socket)
+    Ok(Some((ToRelay::Notifications(address.clone()), socket)))
 }

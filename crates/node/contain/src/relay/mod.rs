@@ -18,6 +18,7 @@ use afield_guests::contained::Channel;
 use afield_guests::sys::credentials;
 use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, process};
+use afield_pause_points::PausePoint;
 
 use self::connections::{Connector, Publisher};
 use self::notifications::Notifier;
@@ -65,7 +66,10 @@ impl Relay {
     /// Serves init until the session kills this process. The guests' seccomp filter must be in place.
     pub fn run(self) -> ! {
         let Err(error) = self.serve();
-        tell_user(&self.init, format!("the job's relay has failed: {error}"));
+
+        // The session kills init when this process ends, so init must pass the reason on first. Without init, the session gives its own.
+        let sent = self.init.send(&FromRelay::Failed(error.to_string()));
+        let _ = sent.and_then(|()| self.init.await_close());
         process::exit(OWN_FAILURE)
     }
 
@@ -98,6 +102,7 @@ impl Relay {
 
     /// Returns the tasks with which this process continues, which is the heir unless the fork has failed.
     fn end(&self, tasks: Arc<Tasks>, has_members: bool) -> io::Result<Arc<Tasks>> {
+        PausePoint::RelayEnd.reach();
         if let Some(terminal) = &self.terminal {
             terminal.copy_output()?;
         }
@@ -119,16 +124,11 @@ impl Relay {
         }
     }
 
-    /// Reports the end, and waits to be killed. Further messages are for the heir.
+    /// Reports the end, and waits for the session to kill this process, which it also does if init dies. Further messages are for the heir.
     fn finish<T>(&self, heir: Option<Pid>) -> io::Result<T> {
         self.init.send(&FromRelay::Ended(Ok(heir)))?;
         loop {
             std::thread::park();
         }
     }
-}
-
-fn tell_user(init: &Init, text: String) {
-    // Without init, the job is over and nothing leads to the user.
-    let _ = init.send(&FromRelay::Notice(text));
 }

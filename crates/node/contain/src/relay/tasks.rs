@@ -12,7 +12,8 @@ use afield_linux::process;
 use afield_sync::{Mutex, RwLock, RwLockWriteGuard, rank};
 use rustix::event::{PollFd, PollFlags};
 
-use super::{Init, tell_user};
+use super::Init;
+use crate::messages::FromRelay;
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -103,7 +104,8 @@ impl Tasks {
     }
 
     pub fn tell_user(&self, text: String) {
-        tell_user(&self.init, text);
+        // Without init, the job is over and nothing leads to the user.
+        let _ = self.init.send(&FromRelay::Notice(text));
     }
 
     /// Waits until all data has left for home. Meanwhile a signal ends the job.

@@ -69,9 +69,21 @@ impl<S: Serialize, R: DeserializeOwned> Channel<S, R> {
     /// Like [`receive`](Self::receive), but also returns the ancillary data.
     pub fn receive_with(&self) -> io::Result<(R, Received)> {
         let mut bytes = [0; MESSAGE_BYTES_MAX];
-        let received = sockets::receive_with(&self.0, &mut bytes)?;
+        let received = match sockets::receive_with(&self.0, &mut bytes) {
+            // A peer that has left messages unread causes this error once, ahead of its own last messages.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {
+                sockets::receive_with(&self.0, &mut bytes)
+            }
+            received => received,
+        }?;
         let body = bytes.get(1..received.count).ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok((wire::decode(body).map_err(io::Error::other)?, received))
+    }
+
+    /// Waits until the other end is closed, and leaves its messages in the queue.
+    pub fn await_close(&self) -> io::Result<()> {
+        retry_on_intr(|| poll(&mut [PollFd::new(&self.0, PollFlags::empty())], None))?;
+        Ok(())
     }
 }
 
@@ -89,5 +101,23 @@ impl<S, R> From<OwnedFd> for Channel<S, R> {
 impl<S, R> AsFd for Channel<S, R> {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peers_last_message_arrives_although_it_has_left_ours_unread() {
+        let (ours, theirs) = Channel::<u8, u8>::pair().unwrap();
+        let theirs = Channel::<u8, u8>::from(theirs);
+        ours.send(&1).unwrap();
+        theirs.send(&2).unwrap();
+        drop(theirs);
+
+        ours.await_close().unwrap();
+        assert_eq!(ours.receive().unwrap(), 2);
+        assert_eq!(ours.receive().unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

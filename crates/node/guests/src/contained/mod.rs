@@ -73,6 +73,8 @@ pub enum FromInit {
     Ready,
     /// A message for the user.
     Notice(String),
+    /// The job cannot continue, for this reason. The session tells the user, and only then kills it.
+    Failed(String),
     Ports(afield_link::ports::PortReport),
     /// The content cache is to leave room for a copy of this size. The session then closes the descriptor that this carries.
     MakeRoom {
