@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require};
+use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require, until};
 use afield_e2e::{rounds, samples::PROJECT};
 
 modes! {
@@ -13,6 +13,7 @@ modes! {
     node_loss_message in session_killed_under_children [basic];
     stops in agent_stopped_after_a_job;
     starts in job_killed_while_it_starts;
+    exits in job_killed_while_it_exits;
     changes in session_killed_while_files_change;
 }
 
@@ -162,79 +163,83 @@ fn stops(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Killing a deputy while the sandbox is still being created leaves no guest behind.
+/// Killing a deputy at any step of its job's start leaves no guest behind.
 fn starts(mode: Mode) {
-    let mut random = Random::seeded(&format!("starts {mode:?}"));
-    let mut arena = Arena::with_node(mode);
-    for round in 0..rounds(4, 20) {
-        let job = arena.start(&arena.afield_script("exec sleep 1000"));
-        let until = Instant::now() + Duration::from_micros(random.below(40_000));
-        while Instant::now() < until {
-            std::thread::yield_now();
-        }
-        rustix::process::kill_process(
-            rustix::process::Pid::from_raw(job.pid()).expect("a child's"),
-            rustix::process::Signal::KILL,
-        )
-        .expect("it has not been waited for");
-        job.wait();
+    let points = [
+        "agent-start",
+        "session-spawn",
+        "session-seize",
+        "session-execute",
+        "deputy-start",
+    ];
+    kill_deputy_at(mode, &points, "exec sleep 1000");
+}
+
+/// Killing a deputy at any step of its job's exit loses none of the job's writes.
+fn exits(mode: Mode) {
+    let points = ["session-exit", "agent-exit", "deputy-exit"];
+    assert_eq!(
+        kill_deputy_at(mode, &points, "echo line >> log"),
+        "line\n".repeat(points.len())
+    );
+}
+
+/// Runs `script` once for each point, and returns the contents of the file `log`.
+fn kill_deputy_at(mode: Mode, points: &[&'static str], script: &str) -> String {
+    let mut arena = Arena::with_pause_points(mode);
+    arena.start_node();
+    arena.prepare(": > log");
+
+    for point in points {
+        eprintln!("at {point}");
+        let hold = arena.hold(point);
+        let job = arena.start(&arena.afield_script(script));
+        arena.until_held(&hold);
+        Process::read(job.pid()).expect("the deputy lives").kill();
+        until("the deputy's end", || {
+            Process::read(job.pid()).is_none().then_some(())
+        });
+        arena.release(hold);
+        job.wait().expect_signal(libc::SIGKILL);
+
         // If the killed job's guest is started late, this job is ordered after it.
-        let next = arena.run(&arena.afield_script("exit 3"));
-        assert_eq!(next.ended, Ended::Exit(3), "round {round}: {}", next.message());
+        arena.run(&arena.afield_script("exit 3")).expect_exit(3);
         let left = arena
             .watch()
             .until_none(Duration::from_secs(20), Process::is_guest);
-        assert!(left.is_empty(), "round {round}: {left:?}");
+        assert!(left.is_empty(), "{left:?}");
         arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
     }
+
     arena.expect_clean();
+    std::fs::read_to_string(arena.work().join("log")).unwrap()
 }
 
-/// A job does not hang if its guest is killed during setup or `execve`. At home, the job must end with
-/// `SIGKILL` or exit status 125.
+/// A job whose guest is killed before its `execve` fails with a message. After that, it dies of the signal.
 fn kill_during_startup(mode: Mode) {
-    let mut random = Random::seeded(&format!("as_they_begin {mode:?}"));
-    let mut arena = Arena::with_node(mode);
-    let mut hits = [0; 2];
-    for round in 0..rounds(8, 40) {
+    let mut arena = Arena::with_pause_points(mode);
+    arena.start_node();
+
+    for point in ["session-seize", "session-execute", "deputy-start"] {
+        eprintln!("at {point}");
+        let hold = arena.hold(point);
         let job = arena.start(&arena.afield_script("exec sleep 1000"));
-        let pid = job.pid();
-        let until = Instant::now() + Duration::from_secs(20);
-        let guest = loop {
-            let all = arena.watch().all();
-            if let Some(guest) = all.into_iter().find(|process| process.inner_pid == Some(pid)) {
-                break guest;
-            }
-            assert!(Instant::now() < until, "round {round}: no guest");
-        };
-        let moment = Duration::from_micros(random.below(8_000));
-        let until = Instant::now() + moment;
-        while Instant::now() < until {
-            std::thread::yield_now();
+        arena.until_held(&hold);
+        let is_guest = |process: &Process| process.inner_pid == Some(job.pid());
+        arena
+            .watch()
+            .all()
+            .into_iter()
+            .find(is_guest)
+            .expect("a guest")
+            .kill();
+        arena.release(hold);
+
+        match point {
+            "deputy-start" => job.wait().expect_signal(libc::SIGKILL),
+            _ => job.wait().expect_refusal(&[]),
         }
-        guest.kill();
-        let outcome = job.wait();
-        let what = format!(
-            "round {round}, after {moment:?}: {}\n{}",
-            outcome.ended,
-            outcome.message()
-        );
-        assert!(
-            outcome.problems.is_empty(),
-            "{what}\n{}",
-            outcome.problems.join("\n")
-        );
-        let was_guest = match outcome.ended {
-            Ended::Signal { number: 9, .. } => true,
-            Ended::Exit(125) => {
-                assert!(outcome.message().contains("afield: "), "{what}");
-                false
-            }
-            _ => panic!("{what}"),
-        };
-        hits[usize::from(was_guest)] += 1;
     }
-    println!("before they were guests, and as guests: {hits:?}");
     arena.expect_clean();
 }
 

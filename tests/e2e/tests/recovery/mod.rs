@@ -6,6 +6,7 @@ mod losses;
 mod orphans;
 mod outages;
 mod partitions;
+mod reconnections;
 mod recovering;
 mod rerun;
 mod slow_links;
