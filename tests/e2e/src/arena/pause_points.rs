@@ -1,7 +1,5 @@
 //! Holds afield's processes at the named points of `afield_pause_points`.
 
-use std::fs::{File, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use super::Arena;
@@ -19,9 +17,7 @@ impl Arena {
 
         // Home and the node may be different users.
         let path = arena.base.join("pause-points");
-        let file = File::create(&path).expect("the directory is ours");
-        file.set_permissions(Permissions::from_mode(0o666))
-            .expect("the file is ours");
+        super::put_for_all(&path, "", 0o666);
 
         let path = path.display().to_string().leak();
         arena.environment.push(("AFIELD_TEST_PAUSE_POINTS", path));
