@@ -86,6 +86,7 @@ mod doctor;
 mod events;
 mod failure;
 mod job;
+mod json_path;
 mod output;
 mod project;
 mod sys;

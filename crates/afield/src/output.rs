@@ -8,9 +8,9 @@ use afield_text::printable;
 use crate::failure::{Failure, about};
 
 /// Writes to standard output, ignoring a broken pipe.
-pub fn output(text: &str) -> Result<(), Failure> {
+pub fn output(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
-    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+    match stdout.write_all(text.as_ref()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(about("standard output")(error)),
         _ => Ok(()),
     }

@@ -81,6 +81,9 @@ use sockets::Side;
 pub use sockets::relay_to;
 pub use work::do_work;
 
+/// The directory in afield's cache directory that has the projects that benchmarks build.
+pub const CACHE: &str = "bench";
+
 /// The argument of `--program`.
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 

@@ -1,34 +1,10 @@
 //! Parsing of environment variables, and precedence between configuration sources.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use afield_link::shortcuts::{Shortcuts, UnknownShortcut};
 
 use super::{ConfigError, Environment, GRACE_SECONDS_MAX, READERS_MAX, Setting, Settings, Source, file};
-
-/// Returns the configuration directory: `$XDG_CONFIG_HOME/afield` or `~/.config/afield`.
-pub(super) fn folder(environment: Environment<'_>) -> PathBuf {
-    folder_in(environment, "XDG_CONFIG_HOME", ".config", "/etc")
-}
-
-/// Returns afield's subdirectory of an XDG base directory. The environment variable `variable` gives the
-/// base. The first fallback is the path `of_home` below `$HOME`, and the second is the path `without`.
-pub(super) fn folder_in(
-    environment: Environment<'_>,
-    variable: &str,
-    of_home: &str,
-    without: &str,
-) -> PathBuf {
-    let absolute = |name: &str| {
-        environment(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
-    };
-    let folder = absolute(variable)
-        .or_else(|| absolute("HOME").map(|home| home.join(of_home)))
-        .unwrap_or_else(|| Path::new(without).to_owned());
-    folder.join("afield")
-}
 
 /// The sources of settings, other than options.
 pub(super) struct Sources<'a> {

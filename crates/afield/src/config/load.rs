@@ -3,9 +3,10 @@
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::PathBuf;
 
+use afield_linux::xdg::Base;
 use afield_proto::runtime::RuntimeDir;
 
-use super::environment::{self, Sources, boolean, folder, folder_in, names, number, path, size, text};
+use super::environment::{self, Sources, boolean, names, number, path, size, text};
 use super::file::{self, File};
 use super::scheduling::Scheduling;
 use super::{ConfigError, Environment, Options, Settings, slurm, spelling};
@@ -49,8 +50,8 @@ impl Settings {
     #[rustfmt::skip]
     fn merge(file: File, from: &Sources<'_>) -> Result<Self, ConfigError> {
         let File { agent, files, contents, .. } = file;
-        let caches = folder_in(from.environment, "XDG_CACHE_HOME", ".cache", "/var/cache");
-        let data = folder_in(from.environment, "XDG_DATA_HOME", ".local/share", "/var/lib");
+        let caches = Base::Cache.own_directory(from.environment);
+        let data = Base::Data.own_directory(from.environment);
         let runtime = RuntimeDir::from_environment().path().to_owned();
         let shortcuts_off = from.get("AFIELD_FILES_SHORTCUTS_OFF", names, files.shortcuts_off, Vec::new())?;
 
@@ -88,9 +89,9 @@ impl Settings {
             node_directories: file.node_directories,
             is_in_allocation: false,
             layers: file.layers,
-            folder: folder(from.environment),
+            folder: Base::Config.own_directory(from.environment),
             cache_directory: caches,
-            state: folder_in(from.environment, "XDG_STATE_HOME", ".local/state", "/var/lib"),
+            state: Base::State.own_directory(from.environment),
         })
     }
 
@@ -120,7 +121,7 @@ fn read(options: &Options, environment: Environment<'_>) -> Result<(PathBuf, Opt
     let variable = environment("AFIELD_CONFIG").filter(|value| !value.is_empty());
     let given = options.config.clone().or(variable.map(PathBuf::from));
     let is_default = given.is_none();
-    let path = given.unwrap_or_else(|| folder(environment).join("config.toml"));
+    let path = given.unwrap_or_else(|| Base::Config.own_directory(environment).join("config.toml"));
 
     match std::fs::File::open(&path).and_then(afield_text::file::read) {
         Ok(bytes) => Ok((

@@ -4,6 +4,7 @@
 //! Every value records its source, for `afield config show`.
 
 pub mod access;
+mod directories;
 pub mod edit;
 pub mod environment;
 pub mod file;
@@ -256,16 +257,6 @@ impl Settings {
             stay: self.stay.value.clone(),
             go: self.go.value.clone(),
         }
-    }
-
-    /// Returns the directory for the bytes that restores and reruns remove.
-    pub fn store(&self) -> PathBuf {
-        self.state.join("removed")
-    }
-
-    /// Returns the path of the file that records programs' resource usage.
-    pub fn profiles(&self) -> PathBuf {
-        self.asked.value.with_file_name("programs")
     }
 
     /// Returns the path of this machine's key file.

@@ -61,7 +61,7 @@ pub fn spread(plan: &Plan, reporting: Reporting) -> Result<u8, Failure> {
 
 /// Installs the module that sizes Python's pools, and returns its directory.
 fn python_module(settings: &Settings) -> Option<PathBuf> {
-    let directory = absolute(settings.profiles().with_file_name("python"));
+    let directory = absolute(settings.python_module());
     let Err(error) = afield_supervisor::install_python_module(&directory) else {
         return Some(directory);
     };

@@ -39,7 +39,7 @@ pub fn schedule(periodic: &Periodic, name: &str, settings: &Settings) -> Result<
     let file = match &periodic.checkpoint_file {
         Some(file) => file.clone(),
         None => {
-            let directory = settings.state.join("checkpoints");
+            let directory = settings.checkpoints();
             let created = std::fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)

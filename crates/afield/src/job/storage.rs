@@ -44,7 +44,7 @@ fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
 pub fn store(option: Option<&Path>, settings: &Settings) -> PathBuf {
     let configured = settings.layers.scratch_dir.as_ref().map(|path| &*path.0);
     resolve(&expand(
-        option.or(configured).unwrap_or(&settings.state.join("scratch")),
+        option.or(configured).unwrap_or(&settings.default_scratch()),
     ))
     .path
 }

@@ -14,7 +14,7 @@ use crate::config::file::{self, Invalid};
 use crate::config::ports::{self, Conflict, Port, Publish, PublishList};
 use crate::config::{ConfigError, environment};
 
-pub const NAME: &str = "afield.toml";
+pub const NAME: &str = afield_view::project_file::NAME;
 
 /// Has the effect of `--no-project`.
 pub const IGNORE_VARIABLE: &str = "AFIELD_NO_PROJECT";

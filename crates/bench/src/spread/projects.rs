@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
+use afield_linux::xdg::Base;
 use afield_proto::print_notice;
 use ring::digest::{SHA256, digest};
 
@@ -79,13 +80,13 @@ pub enum Tree {
 
 /// Returns the directory in which downloaded sources are kept.
 pub fn cache() -> io::Result<PathBuf> {
-    let base = env::var_os("XDG_CACHE_HOME")
-        .map(PathBuf::from)
-        .filter(|path| path.is_absolute());
-    let base = base.or_else(|| Some(env::home_dir()?.join(".cache")));
+    let base = Base::Cache
+        .find()
+        .or_else(|| Some(Base::Cache.below(&env::home_dir()?)));
     let directory = base
         .ok_or_else(|| io::Error::other("HOME is not set"))?
-        .join("afield/bench");
+        .join("afield")
+        .join(crate::CACHE);
     fs::create_dir_all(&directory).map(|()| directory)
 }
 

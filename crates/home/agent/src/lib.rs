@@ -68,7 +68,7 @@ use crate::session::deaths::shutdown::SHUTDOWN_TIMEOUT;
 
 pub use afield_image::local_cpu;
 pub use migration::cpu::PORTABLE;
-pub use options::{ConfigError, Grants, KnownNodes, Loader, Options};
+pub use options::{ConfigError, Grants, KnownNodes, Loader, Options, saved_hashes};
 
 /// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -202,8 +202,9 @@ fn start_layers(
     {
         tracing::warn!("{}: {error}", options.access_history.display());
     }
-    if let Err(error) = afield_file_service::files::load_hashes(&options.saved_hashes()) {
-        tracing::warn!("{}: {error}", options.saved_hashes().display());
+    let hashes = saved_hashes(&options.access_history);
+    if let Err(error) = afield_file_service::files::load_hashes(&hashes) {
+        tracing::warn!("{}: {error}", hashes.display());
     }
 
     let (opened, event_loops) = mpsc::sync_channel(HANDOVERS_MAX);
@@ -321,7 +322,7 @@ impl Agent {
         }
 
         self.save_access_history();
-        let hashes = connections.options.saved_hashes();
+        let hashes = saved_hashes(&connections.options.access_history);
         if let Err(error) = afield_file_service::files::save_hashes(&hashes) {
             tracing::warn!("{}: {error}", hashes.display());
         }

@@ -101,11 +101,9 @@ pub type Loader = Box<dyn Fn() -> Result<Options, ConfigError> + Send + Sync>;
 /// A mistake in the configuration. Its format is known only to the caller of [`serve`](crate::serve).
 pub type ConfigError = Box<dyn std::error::Error + Send + Sync>;
 
-impl Options {
-    /// Returns the file in which the agent leaves the hashes of files' contents for its successor.
-    pub(crate) fn saved_hashes(&self) -> PathBuf {
-        let mut path = self.access_history.clone().into_os_string();
-        path.push(".hashes");
-        path.into()
-    }
+/// Returns the file in which the agent leaves the hashes of files' contents for its successor.
+pub fn saved_hashes(access_history: &std::path::Path) -> PathBuf {
+    let mut path = access_history.as_os_str().to_owned();
+    path.push(".hashes");
+    path.into()
 }

@@ -33,6 +33,7 @@ use afield_coordination::protocol::Line;
 use afield_link::packets::AUTHORITY_SILENCE_MAX;
 use afield_link::secure::Identity;
 use afield_linux::Pid;
+use afield_linux::own_files;
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -115,8 +116,8 @@ pub struct Service {
 /// Removes the sockets of the lock and message-queue service when the agent exits. Also removes
 /// `MARKER_FILE`, which the next daemon would take as evidence of a crash.
 pub fn remove_sockets(runtime: &Path) {
-    let _ = std::fs::remove_file(runtime.join(SOCKET));
-    let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
+    let _ = own_files::remove_socket(&runtime.join(SOCKET));
+    mail_sockets::remove_all(runtime);
     let _ = std::fs::remove_file(runtime.join(MARKER_FILE));
 }
 
@@ -142,7 +143,7 @@ fn wall_ms() -> u64 {
 
 /// Creates a listening `SOCK_SEQPACKET` socket at `path`.
 fn listen(path: &Path) -> io::Result<OwnedFd> {
-    let _ = std::fs::remove_file(path);
+    own_files::remove_socket(path)?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;

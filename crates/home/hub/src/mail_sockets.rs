@@ -15,6 +15,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use afield_linux::own_files;
 use rustix::event::epoll;
 
 use super::client::Role;
@@ -22,7 +23,7 @@ use super::listen;
 
 /// Name of the directory for the sockets of mailboxes (named message queues). It is inside afield's runtime
 /// directory.
-pub(super) const DIRECTORY: &str = "mail";
+const DIRECTORY: &str = "mail";
 
 /// Maximum number of mailboxes (named message queues) that can have their own Unix sockets.
 const OPEN_MAX: usize = 256;
@@ -35,6 +36,31 @@ pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("call", Role::Caller),
     ("serve", Role::Server),
 ];
+
+/// Removes the mailboxes' sockets, and the directories that held nothing else.
+pub(super) fn remove_all(runtime: &Path) {
+    let remove = |mailbox: &Path| {
+        // An empty directory without sockets is the user's.
+        if !SOCKETS.iter().any(|(name, _)| mailbox.join(name).exists()) {
+            return Ok(false);
+        }
+        for (name, _) in SOCKETS {
+            own_files::remove_socket(&mailbox.join(name))?;
+        }
+        own_files::remove_if_empty(mailbox)?;
+        own_files::remove_if_empty(&runtime.join(DIRECTORY))
+    };
+
+    for entry in fs::read_dir(runtime.join(DIRECTORY))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        if let Err(error) = remove(&entry.path()) {
+            tracing::debug!("cannot remove {}: {error}", entry.path().display());
+        }
+    }
+}
 
 /// One of a mailbox's listening sockets.
 #[derive(Debug)]
@@ -56,10 +82,9 @@ impl MailSockets {
     /// Creates an empty table of message-queue sockets. Removes any such sockets that a previous afield
     /// daemon left under `runtime`.
     pub fn new(runtime: &Path) -> Self {
-        let directory = runtime.join(DIRECTORY);
-        let _ = fs::remove_dir_all(&directory);
+        remove_all(runtime);
         Self {
-            directory,
+            directory: runtime.join(DIRECTORY),
             listeners: HashMap::new(),
         }
     }

@@ -18,6 +18,7 @@ use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Object, Result,
     host_file,
 };
+use afield_linux::own_files;
 use afield_sync::Mutex;
 use afield_view::{PrivateTmp, View};
 use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx};
@@ -203,10 +204,7 @@ fn remove_stores(select: impl Fn(&Path) -> bool) {
 fn remove_abandoned(directory: &Path) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         // A store is locked before it gets its entry `tmp`.
-        if entry
-            .file_name()
-            .as_bytes()
-            .starts_with(PrivateTmp::STORE_PREFIX.as_bytes())
+        if own_files::has_hex_name(&entry.path(), PrivateTmp::STORE_PREFIX, 16)
             && let Ok(store) = fs::open(entry.path(), DIRECTORY, Mode::empty())
             && fs::fstat(&store).is_ok_and(|status| status.st_uid == rustix::process::geteuid().as_raw())
             && let Ok(root) = fs::openat(&store, "tmp", DIRECTORY | OFlags::PATH, Mode::empty())

@@ -23,7 +23,8 @@ const VARIABLES: [(&str, &[&str]); 6] = [
     ("FLUX_ENCLOSING_ID", &["FLUX_URI"]),
 ];
 
-const PREFIX: &str = "batch-";
+pub(crate) const PREFIX: &str = "batch-";
+pub(crate) const DIGITS: usize = 12;
 
 /// A batch job, or a step of one. It is displayed as a file name of fixed length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,14 +60,14 @@ impl BatchJob {
     /// Returns whether `name` ends with the name of a batch job.
     pub fn is_named_by(name: &OsStr) -> bool {
         let id = name.to_str().and_then(|name| name.rsplit_once(PREFIX));
-        id.is_some_and(|(_, id)| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
+        id.is_some_and(|(_, id)| id.len() == DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
     }
 }
 
 impl fmt::Display for BatchJob {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The name becomes part of sockets' paths, which are limited to 107 bytes.
-        write!(formatter, "{PREFIX}{:012x}", self.0 >> 16)
+        write!(formatter, "{PREFIX}{:0DIGITS$x}", self.0 >> 16)
     }
 }
 

@@ -15,13 +15,13 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use afield_linux::Pid;
+use afield_linux::{Pid, own_files};
 use thiserror::Error;
 
-use crate::batch::BatchJob;
+use crate::batch::{self, BatchJob};
 
-/// Name prefix of the directories for deputies' core dumps.
-const DUMP_PREFIX: &str = "dump.";
+/// Name prefix of the directories for deputies' core dumps. Their contents can have any name, so this is all that identifies them.
+const DUMP_PREFIX: &str = "afield-dump.";
 
 /// Name prefix of the runtime subdirectories for additional afield daemons. Home runs a separate daemon for
 /// each mount namespace and root directory.
@@ -143,7 +143,7 @@ impl RuntimeDir {
     }
 
     pub(crate) fn is_of_batch_job(&self) -> bool {
-        self.path.file_name().is_some_and(BatchJob::is_named_by)
+        own_files::has_hex_name(&self.path, batch::PREFIX, batch::DIGITS)
     }
 
     /// Returns whether this is the directory through which a spread job with a restricted node reaches the agent.
@@ -154,8 +154,7 @@ impl RuntimeDir {
     }
 
     pub(crate) fn is_of_view(&self) -> bool {
-        let name = self.path.file_name().unwrap_or_default();
-        name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes())
+        own_files::has_hex_name(&self.path, VIEW_PREFIX, 8)
     }
 
     /// Returns the common directory, and those of all batch jobs, mount namespaces and roots.
@@ -185,7 +184,9 @@ impl RuntimeDir {
     /// Records the caller's mount namespace and root in the runtime directory. The agent calls this before
     /// listening, so that afield commands can check that they see the same files as the agent.
     pub fn record_view(&self) -> io::Result<()> {
-        fs::write(self.path.join("view"), own_view())
+        let path = self.path.join("view");
+        own_files::check_replaceable(&path, b"mnt:[")?;
+        fs::write(path, own_view())
     }
 
     /// Removes this runtime directory if it serves one batch job, or one mount namespace and root, and so might
@@ -231,13 +232,10 @@ impl RuntimeDir {
     /// Returns the paths of all ssh control sockets in the directory.
     pub fn ssh_connections(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
-        let is_one = |entry: &fs::DirEntry| {
-            entry
-                .file_name()
-                .as_encoded_bytes()
-                .starts_with(SSH_PREFIX.as_bytes())
-        };
-        entries.filter(is_one).map(|entry| entry.path()).collect()
+        let paths = entries.map(|entry| entry.path());
+        paths
+            .filter(|path| own_files::has_hex_name(path, SSH_PREFIX, 16))
+            .collect()
     }
 
     /// Returns the directory for the core dump of deputy `pid`. When a guest dumps core, its deputy does too,
@@ -249,11 +247,7 @@ impl RuntimeDir {
     /// Removes the core dumps that deputies left behind when the agent died.
     pub fn remove_dumps(&self) {
         for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
-            if entry
-                .file_name()
-                .as_encoded_bytes()
-                .starts_with(DUMP_PREFIX.as_bytes())
-            {
+            if own_files::has_numbered_name(&entry.path(), DUMP_PREFIX) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 
+use afield_linux::own_files;
 use rustix::fs::FlockOperation;
 
 use crate::runtime::RuntimeDir;
@@ -36,7 +37,7 @@ impl RuntimeLock {
     pub fn listen(&self) -> io::Result<UnixListener> {
         let path = self.runtime.socket();
         // Holding the lock proves that any existing socket is stale.
-        let _ = std::fs::remove_file(&path);
+        own_files::remove_socket(&path)?;
         UnixListener::bind(&path)
     }
 
@@ -60,7 +61,7 @@ impl RuntimeLock {
     /// Unlinks this afield daemon's listening socket, so that clients no longer find the daemon.
     pub fn leave(&self) {
         if self.is_ours() {
-            let _ = std::fs::remove_file(self.runtime.socket());
+            let _ = own_files::remove_socket(&self.runtime.socket());
         }
     }
 

@@ -142,6 +142,26 @@ pub enum SpreadError {
     Jail(String),
 }
 
+/// Returns the files in which spread jobs keep what they have learned, and their Python module. Omits a user's file of such a name.
+pub fn records(profiles: &Path, python_module: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let files = [
+        (profiles.to_owned(), placing::PROFILES_SIGNATURE),
+        (
+            profiles.with_file_name(placing::HOLDERS_FILE),
+            placing::HOLDERS_SIGNATURE,
+        ),
+        (
+            python_module.join(jobs::python::MODULE_FILE),
+            jobs::python::MODULE_SIGNATURE,
+        ),
+    ];
+    files.into_iter().filter_map(|(path, signature)| {
+        afield_linux::own_files::check_replaceable(&path, signature)
+            .ok()
+            .map(|()| path)
+    })
+}
+
 /// Reads the recorded resource usage of programs from the file `profiles`, and returns summaries by
 /// descending CPU time.
 pub fn program_summaries(profiles: &Path) -> Vec<ProgramSummary> {

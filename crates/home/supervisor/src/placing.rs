@@ -11,6 +11,7 @@ use afield_link::control::Availability;
 use afield_linux::Pid;
 use afield_linux::arch::page_bytes;
 use afield_linux::atomic_file::{self, Options};
+use afield_linux::own_files;
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
 use afield_sched::{
@@ -36,7 +37,11 @@ const COUNT_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Name of the file that records which of home's files each node has cached. It is stored next to the file
 /// that records programs' past resource usage.
-const HOLDERS_FILE: &str = "inputs";
+pub(crate) const HOLDERS_FILE: &str = "inputs";
+
+/// The first bytes of that file and of the profiles, in all releases.
+pub(crate) const HOLDERS_SIGNATURE: &[u8] = b"afield inputs ";
+pub(crate) const PROFILES_SIGNATURE: &[u8] = b"afield programs ";
 
 /// The round-trip time to a node that program placement assumes until one is measured.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
@@ -554,12 +559,11 @@ impl Placer {
             std::fs::create_dir_all(folder)?;
         }
         if self.nodes.len() > 1 {
-            atomic_file::replace(
-                &self.file.with_file_name(HOLDERS_FILE),
-                &self.planner.holders.encode(),
-                Options::PLAIN,
-            )?;
+            let holders = self.file.with_file_name(HOLDERS_FILE);
+            own_files::check_replaceable(&holders, HOLDERS_SIGNATURE)?;
+            atomic_file::replace(&holders, &self.planner.holders.encode(), Options::PLAIN)?;
         }
+        own_files::check_replaceable(&self.file, PROFILES_SIGNATURE)?;
         atomic_file::replace(&self.file, &profiles.encode(), Options::PLAIN)
     }
 }

@@ -10,6 +10,7 @@ pub mod notice_history;
 mod path_bytes;
 mod private_tmp;
 mod procfs;
+pub mod project_file;
 mod repositories;
 mod rules;
 mod temporary;

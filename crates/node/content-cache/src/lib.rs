@@ -15,7 +15,7 @@
 //! Pieces are read in batches. The disk gets the requests for a whole batch at once, as it would for one large file.
 //!
 //! Several session processes share one store. When it is full, or the disk lacks its [reserve](space), the least recently
-//! used pieces are evicted.
+//! used pieces are evicted. `DIRECTORY` may hold other things, such as volumes, so only files with the names above are removed.
 
 pub mod account;
 pub mod direct;
@@ -32,8 +32,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use afield_link::contents::{CHUNK_BYTES, Hash, hash};
-use afield_linux::Errno;
 use afield_linux::atomic_file::{self, Options, TemporaryName};
+use afield_linux::{Errno, own_files};
 use rustix::fs::Advice;
 use thiserror::Error;
 use tracing::{debug, warn};
@@ -74,7 +74,7 @@ pub struct Policy {
 impl Policy {
     /// Evicts chunks of all homes until the disk's reserve is free. Returns whether it has evicted any.
     pub fn restore_reserve(&self) -> io::Result<bool> {
-        if !is_private(&fs::symlink_metadata(&self.directory)?) || !self.directory.join(quota::TOTAL).exists()
+        if !is_private(&fs::symlink_metadata(&self.directory)?) || !quota::total_in(&self.directory).exists()
         {
             return Ok(false);
         }
@@ -106,7 +106,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the disk cache for `home`, which must be a valid file name and unique to that home.
+    /// Opens the disk cache for `home`, which is the fingerprint of its key in hexadecimal.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or is not private to the current user.
@@ -193,40 +193,31 @@ impl Store {
     pub fn clear(&self) -> Result<(), StoreError> {
         let cleared = || {
             let _all = self.quota.lock()?;
-            quota::folders(&self.directory)?
-                .iter()
-                .try_for_each(fs::remove_dir_all)
+            quota::clear(&self.directory)
         };
         cleared().map_err(|source| self.failed(source))
     }
 
-    /// Removes this home's directory, and the cache's own if no other home has one.
+    /// Removes this home's part with its directory, and the cache's total if no other home has one.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn remove(self) -> Result<(), StoreError> {
-        let removed = || {
-            let all = self.quota.lock()?;
-            fs::remove_dir_all(&self.directory)?;
-            let cache = self.directory.parent().ok_or(io::ErrorKind::InvalidInput)?;
-            // The cache's directory is configurable, and may hold other things.
-            if fs::read_dir(cache)?.count() == 1 {
-                fs::remove_file(cache.join(quota::TOTAL))?;
-                drop(all);
-                return Ok(Some(cache.to_owned()));
-            }
-            Ok(None)
-        };
-        let (cache, path) = (
-            removed().map_err(|source| self.failed(source))?,
-            self.directory.clone(),
-        );
-
+    pub fn remove(mut self) -> Result<(), StoreError> {
         // NFS keeps a removed file in its directory while it is open.
-        drop(self);
-        cache
-            .map_or(Ok(()), fs::remove_dir)
-            .map_err(|source| StoreError::Directory { path, source })
+        self.share = None;
+        let removed = || {
+            let _all = self.quota.lock()?;
+            quota::clear(&self.directory)?;
+            remove(&quota::total_in(&self.directory));
+            own_files::remove_if_empty(&self.directory)?;
+
+            let cache = self.directory.parent().ok_or(io::ErrorKind::InvalidInput)?;
+            if quota::homes(cache)?.iter().all(|home| *home == self.directory) {
+                remove(&quota::total_in(cache));
+            }
+            Ok(())
+        };
+        removed().map_err(|source| self.failed(source))
     }
 
     fn failed(&self, source: io::Error) -> StoreError {

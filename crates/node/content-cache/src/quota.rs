@@ -13,6 +13,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use afield_linux::atomic_file::TEMPORARY_SUFFIX;
+use afield_linux::own_files::{self, HOME_DIGITS, has_hex_name};
 use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
@@ -33,8 +35,22 @@ const RECENT_TIME: Duration = Duration::from_secs(3600);
 /// How long an eviction waits for a file system that frees space in the background.
 const RELEASE_TIME: Duration = Duration::from_millis(100);
 
-/// The name of the file that holds a quota's total.
-pub const TOTAL: &str = "total";
+/// Returns the path of the file that holds a quota's total. It has another name if the user has a file named `total`.
+pub fn total_in(directory: &Path) -> PathBuf {
+    let path = directory.join("total");
+    let is_text = |bytes: Vec<u8>| bytes.iter().all(|byte| matches!(byte, 1..=127));
+    let is_foreign = fs::symlink_metadata(&path).is_ok_and(|found| match found.len() {
+        _ if !found.is_file() => true,
+        0 => false,
+        8 => fs::read(&path).is_ok_and(is_text),
+        _ => true,
+    });
+    if is_foreign {
+        directory.join("afield-total")
+    } else {
+        path
+    }
+}
 
 /// What a quota's directory holds.
 #[derive(Debug, Clone, Copy)]
@@ -67,7 +83,7 @@ impl CacheQuota {
             .truncate(false)
             .mode(0o600)
             .custom_flags(libc::O_NOFOLLOW)
-            .open(directory.join(TOTAL))?;
+            .open(total_in(directory))?;
         Ok(Self {
             directory: directory.to_owned(),
             scope,
@@ -205,7 +221,7 @@ impl QuotaGuard<'_> {
     fn all(&self) -> io::Result<Vec<StoredPiece>> {
         let directory = &self.quota.directory;
         let homes = match self.quota.scope {
-            Scope::AllHomes => folders(directory)?,
+            Scope::AllHomes => homes(directory)?,
             Scope::OneHome => vec![directory.clone()],
         };
 
@@ -238,12 +254,25 @@ pub fn bytes_of(home: &Path) -> io::Result<u64> {
     Ok(files_of(home)?.iter().map(|piece| piece.bytes).sum())
 }
 
+/// Removes the chunks in a home's directory, and the subdirectories that held nothing else.
+pub fn clear(home: &Path) -> io::Result<()> {
+    for piece in files_of(home)? {
+        match fs::remove_file(&piece.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    folders(home)?
+        .iter()
+        .try_for_each(|folder| own_files::remove_if_empty(folder).map(drop))
+}
+
 fn files_of(home: &Path) -> io::Result<Vec<StoredPiece>> {
     let mut files = Vec::new();
     for folder in folders(home)? {
         for entry in entries(&folder)? {
             let entry = entry?;
-            if !is_piece(entry.file_name().as_encoded_bytes()) {
+            if !is_piece(&entry.path()) {
                 continue;
             }
             // Another session may have removed the piece in the meantime.
@@ -262,8 +291,14 @@ fn files_of(home: &Path) -> io::Result<Vec<StoredPiece>> {
 }
 
 /// The cache's directory is configurable, and may hold other things.
-fn is_piece(name: &[u8]) -> bool {
-    name.len() == 62 && name.iter().all(u8::is_ascii_hexdigit) || name.starts_with(UNFINISHED.as_bytes())
+fn is_piece(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    // Release 0.6.0 numbers its temporary files.
+    let is_temporary = |rest: &[u8]| {
+        rest.ends_with(TEMPORARY_SUFFIX.as_bytes())
+            || rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'-'))
+    };
+    has_hex_name(path, "", 62) || name.strip_prefix(UNFINISHED.as_bytes()).is_some_and(is_temporary)
 }
 
 /// Lists a directory, which is empty if its home has cleared the cache.
@@ -275,12 +310,21 @@ fn entries(directory: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::D
     Ok(entries.into_iter().flatten())
 }
 
-/// Returns the subdirectories of `directory`.
-pub fn folders(directory: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the homes' directories in the cache.
+pub fn homes(cache: &Path) -> io::Result<Vec<PathBuf>> {
+    subdirectories(cache, HOME_DIGITS)
+}
+
+/// Returns the directories for chunks in a home's directory. Its volumes may be beside them.
+pub fn folders(home: &Path) -> io::Result<Vec<PathBuf>> {
+    subdirectories(home, 2)
+}
+
+fn subdirectories(directory: &Path, digits: usize) -> io::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for entry in entries(directory)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() {
+        if has_hex_name(&entry.path(), "", digits) && entry.file_type()?.is_dir() {
             folders.push(entry.path());
         }
     }

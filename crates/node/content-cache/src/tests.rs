@@ -20,7 +20,8 @@ impl StoreDirectory {
             directory: self.path.clone(),
             most_bytes,
         };
-        Store::open(&policy, home).unwrap()
+        let digits = hash(home.as_bytes()).map(|byte| format!("{byte:02x}"));
+        Store::open(&policy, &digits.concat()).unwrap()
     }
 }
 
@@ -188,8 +189,40 @@ fn wrong_total_is_corrected() {
             assert!(store.read(&wanted).is_some());
         }
     }
-    fs::write(place.path.join("total"), b"xyz").unwrap();
+    fs::write(place.path.join("total"), b"").unwrap();
     keep(&store, &piece(1));
+}
+
+#[test]
+fn eviction_clearing_and_removal_leave_other_files() {
+    let place = StoreDirectory::new();
+    let (own, hashed) = (place.store("a", 1).directory, "c".repeat(62));
+    let others = [
+        place.path.join("total"),
+        place.path.join("objects/ab").join(&hashed),
+        own.join("total"),
+        own.join("ab/notes"),
+        own.join("ab/.unfinished-essay"),
+        own.join("d".repeat(32)).join(&hashed),
+    ];
+    for path in &others {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "1234567\n").unwrap();
+    }
+
+    let mut store = place.store("a", 5000);
+    store.limit(4000).unwrap();
+    for number in 0..30 {
+        assert!(store.read(&keep(&store, &piece(number))).is_some());
+    }
+    let unfinished = own.join("ab/.unfinished-aB3xYz.part");
+    fs::write(&unfinished, piece(1)).unwrap();
+    store.clear().unwrap();
+    assert!(store.bytes().unwrap() == 0 && !unfinished.exists());
+    store.remove().unwrap();
+    for path in &others {
+        assert_eq!(fs::read(path).unwrap(), b"1234567\n", "{path:?}");
+    }
 }
 
 #[test]
@@ -256,5 +289,5 @@ fn a_home_limits_and_clears_only_its_own_part() {
     own.remove().unwrap();
     assert_eq!(other.bytes().unwrap(), 20_000);
     other.remove().unwrap();
-    assert!(!directory.path.exists());
+    fs::remove_dir(&directory.path).unwrap();
 }

@@ -78,6 +78,11 @@ pub fn drain(directory: &Path) -> io::Result<Vec<Draining>> {
         let Some(pid) = pid.and_then(|pid| rustix::process::Pid::from_raw(pid.parse().ok()?)) else {
             continue;
         };
+        // A pid file is empty.
+        if !entry.metadata().is_ok_and(|it| it.is_file() && it.len() == 0) {
+            continue;
+        }
+
         let file = File::options().read(true).write(true).open(entry.path())?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             // Stale file of a killed daemon.

@@ -9,8 +9,8 @@
 //! listed only because it briefly outlives the session, until its parent-death signal arrives.
 //!
 //! A process is identified by pid, start time, boot ID and pid namespace, so a stale entry matches no
-//! process. The files therefore need not survive a system crash and are not synced. An unreadable file is
-//! removed; its session dies by itself, at the latest when the connection to home ends.
+//! process. The files therefore need not survive a system crash and are not synced. An unreadable one is
+//! ignored; its session dies by itself, at the latest when the connection to home ends.
 
 use std::fs;
 use std::io;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use afield_linux::atomic_file::{self, Options};
 use afield_linux::proc::{self, Stat};
-use afield_linux::{Pid, pidfd};
+use afield_linux::{Pid, own_files, pidfd};
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
@@ -405,7 +405,11 @@ impl SessionJournal {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return Vec::new();
         };
-        let named = |file: &fs::DirEntry| file.file_name().as_encoded_bytes().starts_with(b"session.");
+        let named = |file: &fs::DirEntry| {
+            let name = file.file_name().to_string_lossy().into_owned();
+            own_files::has_numbered_name(name.as_ref(), "session.")
+                || name.starts_with("session.") && name.ends_with(atomic_file::TEMPORARY_SUFFIX)
+        };
         let mut entries = Vec::new();
         for file in files.flatten().filter(named) {
             let path = file.path();
@@ -414,6 +418,7 @@ impl SessionJournal {
                     entries.push((path, entry));
                 }
                 Some(_) => remove(&path),
+                None if own_files::check_replaceable(&path, b"afield session").is_err() => {}
                 None => {
                     warn!(path = %path.display(), "removing an unreadable journal file");
                     remove(&path);
@@ -450,7 +455,7 @@ impl SessionJournal {
         };
         let mut epochs: Vec<_> = files
             .flatten()
-            .filter(|file| file.file_name().as_encoded_bytes().starts_with(b"epoch."))
+            .filter(|file| own_files::has_hex_name(&file.path(), "epoch.", 32))
             .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file.path())))
             .collect();
         epochs.sort();
@@ -616,6 +621,7 @@ mod tests {
         assert!(has_ended(&mut orphan));
         assert!(!has_ended(&mut kept) && !has_ended(&mut other));
         assert_eq!(journal.entries().len(), 1);
+        assert!(folder.join("session.x").exists() && !folder.join("session.1").exists());
         for child in [&mut kept, &mut other] {
             child.kill().unwrap();
             child.wait().unwrap();

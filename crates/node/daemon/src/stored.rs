@@ -41,7 +41,8 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> StoreError {
     }
 }
 
-fn measure(path: &Path) -> Result<u64, StoreError> {
+/// Returns the size of a file or tree, which need not exist.
+pub fn measure(path: &Path) -> Result<u64, StoreError> {
     Ok(tree::measure(path).map_err(at(path))?.bytes)
 }
 
@@ -79,7 +80,15 @@ impl HomeFiles {
             return Ok(stored);
         }
 
-        stored.volumes = measure_contents(Volumes::new(&self.volumes, self.home()).path(), |_| true)?;
+        let volumes = Volumes::new(&self.volumes, self.home());
+        let folders = volumes
+            .folders()
+            .map_err(io::Error::other)
+            .map_err(at(volumes.path()))?;
+        stored.volumes = folders
+            .iter()
+            .map(|folder| measure(folder))
+            .sum::<Result<_, _>>()?;
         if let Some(home) = self.home() {
             stored.undelivered = measure_writes(Directory::new(&self.volumes, home).path())?;
         }

@@ -91,9 +91,7 @@ pub(crate) fn directories() -> Vec<PathBuf> {
     if let Some(list) = variable("AFIELD_CDI_DIRS") {
         return std::env::split_paths(&list).collect();
     }
-    let own = variable("XDG_CONFIG_HOME")
-        .map(PathBuf::from)
-        .or_else(|| Some(Path::new(&variable("HOME")?).join(".config")));
+    let own = afield_linux::xdg::Base::Config.find();
     ["/etc/cdi".into(), "/var/run/cdi".into()]
         .into_iter()
         .chain(own.map(|own| own.join("cdi")))

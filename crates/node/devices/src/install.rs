@@ -308,7 +308,7 @@ impl<'a> Tree<'a> {
             (self.register)(Graft {
                 parent,
                 name: name.as_bytes().to_vec(),
-                path,
+                path: path.into(),
                 kind,
             })?;
         }

@@ -28,6 +28,7 @@ use std::time::Instant;
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_link::secure::Fingerprint;
 use afield_linux::atomic_file::{self, Options};
+use afield_linux::own_files;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
 use crate::describe;
@@ -36,6 +37,7 @@ use crate::loan::{RELEASE_TIME_MAX, RETRY_INTERVAL};
 const FORMAT: &[u8] = b"afield-volume 1\n";
 const RECORD: &str = "volume";
 const DATA: &str = "data";
+const ID_DIGITS: usize = 32;
 
 /// Maximum number of one home's volumes, whose list must fit in a frame.
 const VOLUMES_MAX: usize = 1024;
@@ -98,7 +100,8 @@ impl Volumes {
         }
     }
 
-    fn folders(&self) -> Result<Vec<PathBuf>, VolumeError> {
+    /// Lists the volumes' directories. The home's part of the content cache may be beside them.
+    pub fn folders(&self) -> Result<Vec<PathBuf>, VolumeError> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
                 return Ok(Vec::new());
@@ -107,7 +110,10 @@ impl Volumes {
         };
         let folders: io::Result<Vec<_>> = entries.map(|entry| Ok(entry?.path())).collect();
 
-        let is_volume = |folder: &PathBuf| folder.join(RECORD).exists() || folder.join(DATA).exists();
+        let is_volume = |folder: &PathBuf| {
+            own_files::has_hex_name(folder, "", ID_DIGITS)
+                && (folder.join(RECORD).exists() || folder.join(DATA).exists())
+        };
         Ok(folders
             .map_err(at(&self.0))?
             .into_iter()
@@ -117,7 +123,7 @@ impl Volumes {
 
     fn folder(&self, target: &Path) -> PathBuf {
         self.0
-            .join(&blake3::hash(target.as_os_str().as_bytes()).to_hex()[..32])
+            .join(&blake3::hash(target.as_os_str().as_bytes()).to_hex()[..ID_DIGITS])
     }
 
     /// Returns the directory of a volume, which is created if necessary, and its locked record.

@@ -5,7 +5,8 @@
 //! that name one never reach home. Home's listing of the parent directory is edited on its way to the kernel.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{
@@ -42,7 +43,7 @@ pub struct Graft {
     pub parent: u64,
     pub name: Vec<u8>,
     /// The absolute path at which guests see this directory entry.
-    pub path: PathBuf,
+    pub path: OsString,
     pub kind: GraftKind,
 }
 
@@ -488,7 +489,7 @@ mod tests {
             grafts.add(Graft {
                 parent: 7,
                 name,
-                path: PathBuf::new(),
+                path: OsString::new(),
                 kind: GraftKind::Absent,
             });
         }

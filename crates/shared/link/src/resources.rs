@@ -103,6 +103,15 @@ pub struct Project {
     pub inode: u64,
     /// Tells apart the users of one inode number. 0 if the file system has no such time.
     pub birth_ns: u64,
+    /// How far its mount point is above the volume, if that is known.
+    pub mount_levels: Option<u16>,
+}
+
+impl Project {
+    /// Returns whether both are the same directory, however it is mounted.
+    pub fn is_same(self, other: Self) -> bool {
+        (self.levels, self.inode, self.birth_ns) == (other.levels, other.inode, other.birth_ns)
+    }
 }
 
 /// An operation on a home's volumes.

@@ -11,6 +11,7 @@ mod ids;
 pub mod inject;
 mod limit;
 pub mod machine;
+pub mod own_files;
 mod pid;
 pub mod pidfd;
 pub mod proc;
@@ -18,6 +19,7 @@ pub mod routes;
 pub mod seccomp;
 mod sys;
 mod timer;
+pub mod xdg;
 
 pub use errno::Errno;
 pub use ids::{ThreadFd, UserIds};

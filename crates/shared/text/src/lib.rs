@@ -19,14 +19,26 @@ pub fn counted<N: Display + PartialEq + From<u8>>(count: N, one: &str, several: 
     format!("{count} {}", if count == N::from(1) { one } else { several })
 }
 
+/// Formats a path for a message. One that is not UTF-8 is quoted, so that it differs from all others and can be typed.
+pub fn shown_path(path: &std::path::Path) -> String {
+    printable(&path.to_str().map_or_else(|| shell_word(path), str::to_owned))
+}
+
 /// Quotes `path` for a POSIX shell, if necessary.
 pub fn shell_word(path: &std::path::Path) -> String {
-    let text = path.to_string_lossy();
+    let Some(text) = path.to_str() else {
+        let escaped = path.as_os_str().as_encoded_bytes().iter().map(|byte| match byte {
+            b' '..=b'~' if !b"'\\!".contains(byte) => char::from(*byte).to_string(),
+            _ => format!("\\{byte:03o}"),
+        });
+        return format!("$'{}'", String::from_iter(escaped));
+    };
+
     match text
         .chars()
         .all(|letter| letter.is_alphanumeric() || "/._-".contains(letter))
     {
-        true => text.into_owned(),
+        true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }

@@ -13,6 +13,7 @@ use afield_link::secure::Fingerprint;
 use afield_link::undelivered::{Action, Chunk, Detached, KeptFile, LISTED_MAX, Leftovers, Target};
 use afield_linux::Pid;
 use afield_linux::atomic_file::{self, Options};
+use afield_linux::own_files::{HOME_DIGITS, has_hex_name};
 use tracing::{debug, warn};
 
 use crate::format::{self, Description, Header, Reader, Record};
@@ -39,8 +40,10 @@ fn age(file: &File) -> io::Result<Duration> {
 /// Removes all homes' files whose time is over. `volumes` is the node's directory of volumes.
 pub fn expire(volumes: &Path) -> io::Result<()> {
     let root = volumes.join(NAME);
+    // Home's own store has a directory of the same name.
     names(&root, "")?
         .iter()
+        .filter(|home| has_hex_name(home.as_ref(), "", HOME_DIGITS))
         .try_for_each(|home| Directory(root.join(home)).list().map(drop))
 }
 

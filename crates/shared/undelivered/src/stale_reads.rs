@@ -12,15 +12,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use afield_linux::own_files;
 use afield_text::{counted, printable, shell_word};
 
-use crate::{existing, make_directory};
+use crate::{existing, make_directory, remove};
 
 /// Maximum number of files that a warning names.
 const SHOWN_MAX: usize = 10;
 
 /// How long the record of a missing file stays. The file may only be unmounted, or outside the caller's sandbox.
 const MISSING_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
+
+const RECORD_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub struct StaleReads(PathBuf);
@@ -52,12 +55,10 @@ impl StaleReads {
     /// Returns the files that have not changed again, and forgets the others.
     pub fn files(&self) -> io::Result<BTreeSet<PathBuf>> {
         let mut files = BTreeSet::new();
-        for entry in existing(fs::read_dir(&self.0))?.into_iter().flatten() {
-            let path = entry?.path();
-            let record = existing(fs::read(&path))?.unwrap_or_default();
-            let file = Path::new(OsStr::from_bytes(
-                record.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default(),
-            ));
+        for (path, record) in self.records()? {
+            let Some(file) = file_in(&record) else {
+                continue;
+            };
 
             let is_over = match existing(record_of(file)) {
                 Ok(Some(current)) if current != record => true,
@@ -78,7 +79,29 @@ impl StaleReads {
     }
 
     pub fn dismiss(&self) -> io::Result<()> {
-        existing(fs::remove_dir_all(&self.0)).map(drop)
+        for (path, _) in self
+            .records()?
+            .iter()
+            .filter(|(_, record)| file_in(record).is_some())
+        {
+            remove(path)?;
+        }
+        own_files::remove_if_empty(&self.0).map(drop)
+    }
+
+    /// Returns the path and contents of each file that may be a record.
+    fn records(&self) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+        let mut records = Vec::new();
+        for entry in existing(fs::read_dir(&self.0))?.into_iter().flatten() {
+            let path = entry?.path();
+            if path
+                .metadata()
+                .is_ok_and(|it| it.is_file() && it.len() <= RECORD_BYTES_MAX)
+            {
+                records.extend(existing(fs::read(&path))?.map(|record| (path, record)));
+            }
+        }
+        Ok(records)
     }
 
     /// Returns what a new job must say.
@@ -114,6 +137,14 @@ pub fn warning(files: &BTreeSet<PathBuf>) -> Option<String> {
          {remedy} and build again, or end this warning with `afield recover --dismiss`",
         counted(files.len(), "file", "files")
     ))
+}
+
+/// Returns the file that a record is about, or `None` for other contents.
+fn file_in(record: &[u8]) -> Option<&Path> {
+    let (time, path) = record.split_at(record.iter().position(|byte| *byte == b' ')?);
+    let (seconds, nanoseconds) = str::from_utf8(time).ok()?.split_once('.')?;
+    let is_time = seconds.parse::<i64>().is_ok() && nanoseconds.parse::<u32>().is_ok();
+    Some(Path::new(OsStr::from_bytes(&path[1..]))).filter(|path| is_time && path.is_absolute())
 }
 
 fn record_of(file: &Path) -> io::Result<Vec<u8>> {

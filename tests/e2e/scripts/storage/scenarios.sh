@@ -178,11 +178,11 @@ shared() {
     await test -e begun
 
     storage=$(echo server/*/*); live=$(ls $storage/jobs)
-    mkdir $storage/jobs/{elsewhere.boot.1.running,${live%%.*}.earlier-boot.1.ended} $storage/kept/expired
+    mkdir $storage/jobs/{elsewhere.boot.1.running,${live%%.*}.earlier-boot.1.ended} $storage/kept/0000dead
     touch -d '2 days ago' $storage/{jobs,kept}/*
 
     # A sweep removes expired copies last.
-    on=two run true; await test ! -e $storage/kept/expired
+    on=two run true; await test ! -e $storage/kept/0000dead
     touch go; wait $job
     await eval '[ "$(ls $storage/jobs)" = elsewhere.boot.1.running ]'
 }

@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod clusters;
+mod deletion;
 mod devices;
 mod homes;
 mod node_costs;

@@ -146,10 +146,11 @@ fn object(process: &Process, wait: Option<&str>) -> serde_json::Value {
         "waits": wait,
         "round_trips": by_cause(&process.trips),
         "contained": process.is_contained,
-        "container": process.container.as_ref().map(|container| json!({
-            "id": format!("{:016x}", container.id),
-            "project": container.directory.to_string_lossy(),
-        })),
+        "container": process.container.as_ref().map(|container| {
+            let mut object = json!({"id": format!("{:016x}", container.id)});
+            crate::json_path::insert(&mut object, "project", container.directory.as_ref());
+            object
+        }),
         "processes": process.members.as_ref().map(|members| &members.listed),
         "omitted_processes": process.members.as_ref().map(|members| members.omitted),
         "started_ms": process.started_ms,

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use afield_linux::xdg::Base;
 use clap_complete::Shell;
 
 use super::{completion, manual};
@@ -32,21 +33,14 @@ impl InstallDirs {
             return Ok(Self::below(Path::new("/usr/local")));
         }
         Ok(Self {
-            share: user_directory("XDG_DATA_HOME", ".local/share")?,
-            units: user_directory("XDG_CONFIG_HOME", ".config")?.join("systemd/user"),
+            share: user_directory(Base::Data)?,
+            units: user_directory(Base::Config)?.join("systemd/user"),
         })
     }
 }
 
-/// Returns the XDG base directory in `variable`, or else the path `of_home` below `$HOME`.
-pub fn user_directory(variable: &str, of_home: &str) -> Result<PathBuf, Failure> {
-    let absolute = |name: &str| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
-    };
-    absolute(variable)
-        .or_else(|| absolute("HOME").map(|home| home.join(of_home)))
+pub fn user_directory(base: Base) -> Result<PathBuf, Failure> {
+    base.find()
         .ok_or_else(|| Failure::internal("HOME is not set: specify a directory with --prefix DIR"))
 }
 

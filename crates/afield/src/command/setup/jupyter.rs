@@ -108,6 +108,6 @@ fn data_directory(prefix: Option<PathBuf>) -> Result<PathBuf, Failure> {
     match (prefix, configured) {
         (Some(prefix), _) => Ok(crate::config::absolute(prefix).join("share/jupyter")),
         (None, Some(path)) => Ok(path.into()),
-        (None, None) => Ok(install::user_directory("XDG_DATA_HOME", ".local/share")?.join("jupyter")),
+        (None, None) => Ok(install::user_directory(afield_linux::xdg::Base::Data)?.join("jupyter")),
     }
 }

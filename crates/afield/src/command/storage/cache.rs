@@ -26,8 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::volumes;
 use crate::apparmor;
-use crate::config::Settings;
-use crate::config::node_storage;
+use crate::config::{Settings, Source, node_storage};
 use crate::contact::task::run_task;
 use crate::contact::{self, Agent, Need};
 use crate::failure::{Failure, error_text};
@@ -213,8 +212,9 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
     let local = node_storage::substitute_for(&program);
     let mut kept = uninstall(&program, local.as_deref())?;
 
+    let policy = node_storage::cache_policy(settings);
     let cache = HomeCache {
-        policy: node_storage::cache_policy(settings),
+        policy: policy.clone(),
         home,
         most_bytes: None,
     };
@@ -224,6 +224,10 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
     };
     let remaining = files.purge().map_err(Failure::internal)?;
     kept.extend(remaining.into_iter().map(|path| (path, Reason::OtherJobs)));
+    // A directory that the user has chosen may have been there before.
+    if settings.contents_directory.source == Source::Default {
+        remove_if_empty(&policy.directory)?;
+    }
 
     let mut is_unused = true;
     for folder in local.as_deref().into_iter().chain(program.parent()) {
@@ -286,13 +290,7 @@ fn remove_login_key(key: &Path, home: Fingerprint, is_unused: bool) -> Result<Op
 }
 
 fn remove_if_empty(folder: &Path) -> Result<bool, Failure> {
-    use io::ErrorKind::{DirectoryNotEmpty, NotADirectory, ResourceBusy};
-    match fs::remove_dir(folder) {
-        Ok(()) => Ok(true),
-        // The user may have made it a symbolic link or a mount point.
-        Err(error) if matches!(error.kind(), DirectoryNotEmpty | NotADirectory | ResourceBusy) => Ok(false),
-        Err(error) => Err(failure(folder, &error)),
-    }
+    afield_linux::own_files::remove_if_empty(folder).map_err(|error| failure(folder, &error))
 }
 
 fn failure(path: &Path, error: &io::Error) -> Failure {

@@ -184,8 +184,7 @@ fn line(change: &Change) -> String {
 }
 
 fn object(change: &Change) -> serde_json::Value {
-    json!({
-        "path": change.path.to_string_lossy(),
+    let mut object = json!({
         "change": change.kind.to_string(),
         "type": match change.file_type {
             FileType::RegularFile => "file",
@@ -194,7 +193,9 @@ fn object(change: &Change) -> serde_json::Value {
             _ => "special",
         },
         "conflict": change.conflict.map(|why| why.to_string()),
-    })
+    });
+    crate::json_path::insert(&mut object, "path", &change.path);
+    object
 }
 
 /// Turns an error in handling the `--scratch` changes stored in `directory` into a message that lists the

@@ -1,12 +1,12 @@
 //! `afield storage`: what afield stores at home and on nodes, and how to free it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use afield_content_cache::{StoreError, tree};
 use afield_daemon::{bridge, stored};
 use afield_link::resources::{StorageRequest, Stored};
 use afield_proto::text::bytes;
-use afield_text::printable;
+use afield_text::{printable, shown_path};
 use serde_json::json;
 
 use super::cache;
@@ -79,13 +79,29 @@ fn on_node(name: &str, stored: &Stored) -> Vec<Row> {
     ]
 }
 
+/// Abbreviates paths as a shell does, as in `/directory/{one,other}`.
+fn joined(paths: &[PathBuf]) -> String {
+    let [first, _, ..] = paths else {
+        return paths.iter().map(|path| shown_path(path)).collect();
+    };
+
+    let is_common = |above: &&Path| paths.iter().all(|path| path.starts_with(above));
+    let common = first.ancestors().skip(1).find(is_common).unwrap_or(first);
+    let rest = |path: &PathBuf| shown_path(path.strip_prefix(common).unwrap_or(path));
+    format!(
+        "{}{{{}}}",
+        shown_path(&common.join("")),
+        Vec::from_iter(paths.iter().map(rest)).join(",")
+    )
+}
+
 fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
     let all = |directory: &Path| stored::measure_contents(directory, |_| true);
-    let delete = |path: &Path, condition: &str| format!("delete {}{condition}", path.display());
+    let delete = |path: &Path, condition: &str| format!("delete {}{condition}", shown_path(path));
     let idle = " while no job runs";
     let changes = stored::measure_contents(&storage::store(None, settings), Path::is_dir)?;
 
-    let (removed, checkpoints) = (settings.store(), settings.state.join("checkpoints"));
+    let (removed, checkpoints) = (settings.store(), settings.checkpoints());
     let undelivered = afield_undelivered::store::Store::new(&removed);
     let folders = tree::entries(undelivered.path()).map_err(stored::at(undelivered.path()))?;
     let writes = folders
@@ -94,17 +110,17 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
         .sum::<Result<_, _>>()?;
     let replaced = stored::measure_contents(&removed, |path| path != undelivered.path())?;
 
-    let asked = absolute(settings.asked.value.clone());
-    let (folder, name) = (
-        asked.with_file_name(""),
-        asked.file_name().unwrap_or_default().display(),
-    );
-    let names = format!("{name},{name}.hashes,programs,inputs,python");
-    let records =
-        stored::measure_contents(&folder, |path| names.split(',').any(|name| path.ends_with(name)))?;
+    let files = Vec::from_iter(settings.records().into_iter().map(absolute));
+    let records = files
+        .iter()
+        .map(|path| stored::measure(path))
+        .sum::<Result<_, _>>()?;
 
     let (cache, log) = (&settings.cache_directory, settings.runtime().log());
-    let (restricted, bench) = (cache.join("restricted"), cache.join("bench"));
+    let (restricted, bench) = (
+        cache.join(afield_confine::grant::CACHES),
+        cache.join(afield_bench::CACHE),
+    );
     let programs = stored::measure_contents(cache, |path| bridge::copy_of(path).is_some())?;
     let logged = tree::measure(&log).map_err(stored::at(&log))?;
 
@@ -121,9 +137,9 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
         ("undelivered", "undelivered writes", writes, "check `afield recover`, then add --discard".to_owned()),
         ("scratch", "changes of --scratch", changes, "afield changes --keep, or --discard".to_owned()),
         ("checkpoints", "periodic checkpoints", all(&checkpoints)?, delete(&checkpoints, idle)),
-        ("replaced", "data that restores replaced", replaced, format!("delete all but `undelivered` in {}", removed.display())),
+        ("replaced", "data that restores replaced", replaced, format!("delete all but `undelivered` in {}", shown_path(&removed))),
         ("restricted", "caches of restricted jobs", all(&restricted)?, delete(&restricted, idle)),
-        ("records", "records that speed up jobs", records, delete(&folder.join(format!("{{{names}}}")), idle)),
+        ("records", "records that speed up jobs", records, format!("delete {}{idle}", joined(&files))),
         ("bench", "projects of `afield bench`", all(&bench)?, delete(&bench, "")),
         ("log", "the agent's log", logged.bytes, delete(&log, " after `afield agent stop`")),
         ("cache", "as a node: cache", all(&contents)?, "at each home: afield node clear NODE".to_owned()),

@@ -326,20 +326,24 @@ impl<'a> Report<'a> {
             None => ("unknown", None, None),
         };
         let progress = saved.description.progress.filter(|_| saved.kind() == "file");
-        json!({
+        let mut object = json!({
             "job": job.pid,
             "command": job.command,
             "started_ms": job.started_ms,
             "node": saved.node,
             "kind": saved.kind(),
-            "path": saved.path().map(Path::to_string_lossy),
+            "path": null,
             "bytes": saved.bytes(),
             "outcome": outcome,
             "status": status,
             "signal": signal,
             "unfinished": progress.map(|it| it != Progress::Closed),
             "partial": self.is_partial(saved),
-        })
+        });
+        if let Some(path) = saved.path() {
+            crate::json_path::insert(&mut object, "path", path);
+        }
+        object
     }
 
     fn listing(&self, all: &[Saved]) -> String {

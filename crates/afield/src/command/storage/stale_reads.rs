@@ -16,8 +16,14 @@ pub fn run(settings: &Settings, dismisses: bool) -> Result<u8, Failure> {
     }
 
     let files = list.files().map_err(failed)?;
-    output(&String::from_iter(
-        files.iter().map(|file| printable(&file.to_string_lossy()) + "\n"),
-    ))
-    .map(|()| 0)
+    let mut lines = Vec::new();
+    for file in files {
+        // `xargs` needs the very bytes.
+        for chunk in file.as_os_str().as_encoded_bytes().utf8_chunks() {
+            lines.extend(printable(chunk.valid()).bytes());
+            lines.extend(chunk.invalid());
+        }
+        lines.push(b'\n');
+    }
+    output(&lines).map(|()| 0)
 }

@@ -18,6 +18,7 @@ use crate::config::node_directories::target_of;
 use crate::config::{Settings, Target, hosts};
 use crate::contact::{self, Agent};
 use crate::failure::{Failure, error_text};
+use crate::json_path;
 use crate::output::{align, confirm, output};
 
 /// A connected node.
@@ -92,8 +93,8 @@ impl<'a> Node<'a> {
         let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
         output(&format!("{}{} in all\n", table(&volumes), bytes(total)))?;
         let question = format!(
-            "These projects are no longer at their paths on this machine. They may still exist on a disk that is not\n\
-             mounted, or on another machine to which you have copied afield's configuration.\n\
+            "These projects are no longer at their paths on this machine. They may have been moved, or may\n\
+             be on another machine to which you have copied afield's configuration.\n\
              Delete these volumes from node {name}?"
         );
         let answer = if is_agreed {
@@ -202,18 +203,19 @@ pub fn purge(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {
 }
 
 fn shown(path: &OsStr) -> String {
-    printable(&path.to_string_lossy())
+    afield_text::shown_path(path.as_ref())
 }
 
 fn object(node: &str, volume: &Volume) -> serde_json::Value {
-    json!({
+    let mut object = json!({
         "node": node,
-        "path": volume.target.to_string_lossy(),
-        "node_path": volume.source.to_string_lossy(),
         "bytes": volume.bytes,
         "error": volume.problem,
         "orphaned": is_orphaned(volume),
-    })
+    });
+    json_path::insert(&mut object, "path", volume.target.as_ref());
+    json_path::insert(&mut object, "node_path", volume.source.as_ref());
+    object
 }
 
 fn table(volumes: &[Volume]) -> String {

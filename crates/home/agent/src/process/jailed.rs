@@ -32,7 +32,7 @@ impl JailedJob {
     /// an earlier daemon.
     pub(crate) fn listen(&self) -> io::Result<UnixListener> {
         let path = RuntimeDir::at(&self.jail.directory).socket();
-        let _ = std::fs::remove_file(&path);
+        afield_linux::own_files::remove_socket(&path)?;
         UnixListener::bind(path)
     }
 

@@ -104,7 +104,7 @@ pub fn note_directory(directory: &Path, node: &str, history: &NoticeHistory) -> 
             current.push("filled".into());
         }
 
-        let subject = format!("behind {node} {}", directory.display());
+        let subject = format!("behind {node} {}", afield_text::shown_path(directory));
         let former = history.replace(&subject, &current).map_err(io::Error::other)?;
         io::Result::Ok(match former.first() {
             None => None,

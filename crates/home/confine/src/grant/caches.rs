@@ -32,7 +32,7 @@ impl Origin {
     /// Returns the cache directory of the job's working tree, which it creates if necessary. A job without
     /// one runs anyway, and its denied writes to caches are reported.
     pub fn own_cache(&self) -> Option<PathBuf> {
-        let parent = self.locate(USER_CACHE)?.join("afield/restricted");
+        let parent = self.locate(USER_CACHE)?.join("afield").join(super::CACHES);
         let mut hasher = DefaultHasher::new();
         self.working_tree().unwrap_or(&self.directory).hash(&mut hasher);
 

@@ -26,6 +26,9 @@ use crate::paths::{SYSTEM, protection, resolve};
 use crate::repositories::{outer_git_directories, survey};
 use git::GitSettings;
 
+/// The directory in afield's cache directory that has the caches of restricted jobs.
+pub const CACHES: &str = "restricted";
+
 /// The entries of home's `/dev` that are visible to an untrusted node (`restrict = true`). The node can see
 /// `pts`, but cannot open the terminals in it.
 pub(crate) const DEVICES: &str = "null zero full random urandom tty ptmx pts fd stdin stdout stderr";

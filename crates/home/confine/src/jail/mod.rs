@@ -26,6 +26,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use afield_linux::own_files;
 use afield_linux::process::unshare;
 use afield_view::View;
 use rustix::process::{getegid, geteuid};
@@ -63,7 +64,10 @@ impl Jail {
     /// job stay sandboxed.
     pub fn remove(&self) {
         // Both the supervisor and the agent do this, because either may be killed.
-        let _ = fs::remove_dir_all(&self.directory);
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let _ = own_files::remove_socket(&entry.path());
+        }
+        let _ = fs::remove_dir(&self.directory);
     }
 
     /// Returns the path at which afield's executable is mounted in the job's sandbox. That path does not

@@ -90,7 +90,12 @@ impl LogDirectory {
             .list()?
             .into_iter()
             .take_while(|(_, time, _)| Some(*time) != taken_us);
-        self.remove_each(obsolete.map(|(.., directory)| directory))
+        // A name such as `2024-01` is no evidence.
+        let is_log = |directory: &PathBuf| {
+            ["log", "new"].iter().any(|name| directory.join(name).is_file())
+                || directory.read_dir().is_ok_and(|mut names| names.next().is_none())
+        };
+        self.remove_each(obsolete.map(|(.., directory)| directory).filter(is_log))
     }
 
     /// Removes logs whose changes have been undone.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use afield_linux::own_files;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Piece, shown};
@@ -21,6 +22,11 @@ const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A directory stays this long whatever its size. One lost node can produce many at once.
 const AGE_MIN: Duration = Duration::from_secs(24 * 3600);
+
+/// Returns whether a directory is named for a time in microseconds, and has an index.
+fn is_backup(directory: &Path) -> bool {
+    own_files::has_hex_name(directory, "", 16) && directory.join("index").is_file()
+}
 
 /// One restore's or rerun's part of the store. Its directory is created on first use.
 #[derive(Debug)]
@@ -149,6 +155,7 @@ impl BackupStore {
             let entry = entry?;
             if let Ok(time_us) = entry.file_name().to_string_lossy().parse()
                 && entry.path() != own
+                && is_backup(&entry.path())
             {
                 others.push((Duration::from_micros(time_us), entry.path()));
             }

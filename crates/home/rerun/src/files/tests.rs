@@ -118,14 +118,31 @@ fn a_damaged_log_causes_no_panic_and_a_short_one_is_refused() {
 #[test]
 fn the_store_drops_only_its_old_directories() {
     let (program, _) = checkpointed();
+    let old = program.root.join("d/1000000000000000");
+    let others = ["2024/index", "1000000000000001/photo"].map(|name| program.root.join("d").join(name));
     for _ in 0..2 {
-        fs::create_dir_all(program.root.join("d/1000")).unwrap();
+        for file in others.iter().chain([&old.join("index")]) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
         let mut store = BackupStore::new(program.root.join("d"));
         store.reserve("/file".as_ref(), None).unwrap();
         store.trim().unwrap();
     }
-    assert!(!program.root.join("d/1000").exists());
-    assert_eq!(fs::read_dir(program.root.join("d")).unwrap().count(), 3);
+    assert!(!old.exists() && others.iter().all(|file| file.exists()));
+    assert_eq!(fs::read_dir(program.root.join("d")).unwrap().count(), 5);
+}
+
+#[test]
+fn only_logs_are_removed_beside_a_checkpoint() {
+    let (program, _) = checkpointed();
+    let logs = LogDirectory::beside(&program.root);
+    let other = logs.path().join("2024-01/notes");
+    fs::create_dir(other.parent().unwrap()).unwrap();
+    fs::write(&other, "").unwrap();
+
+    logs.remove_before(None).unwrap();
+    assert!(other.exists() && !logs.path().join("0-1").exists());
 }
 
 /// Returns a program that has converted `a` and `d/a`, and removed the originals and their directory.

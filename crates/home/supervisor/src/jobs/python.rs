@@ -8,10 +8,15 @@ use std::path::Path;
 
 use afield_image::python::{add_module, is_interpreter};
 use afield_linux::atomic_file::{self, Options};
-use afield_linux::{Pid, ptrace};
+use afield_linux::{Pid, own_files, ptrace};
 
 use crate::caller;
 use crate::event_loop::Supervisor;
+
+pub(crate) const MODULE_FILE: &str = "sitecustomize.py";
+
+/// The first bytes of the module, in all releases.
+pub(crate) const MODULE_SIGNATURE: &[u8] = b"\"\"\"Sizes Python's process pools";
 
 /// The part of a script that the kernel searches for the interpreter.
 const HEADER_BYTES: u64 = 256;
@@ -22,8 +27,9 @@ pub fn install_python_module(directory: &Path) -> io::Result<()> {
     // `PYTHONPATH` cannot name a directory with a colon.
     std::env::join_paths([directory]).map_err(io::Error::other)?;
 
-    let file = directory.join("sitecustomize.py");
+    let file = directory.join(MODULE_FILE);
     if !fs::read(&file).is_ok_and(|old| old == MODULE) {
+        own_files::check_replaceable(&file, MODULE_SIGNATURE)?;
         fs::create_dir_all(directory)?;
         atomic_file::replace(&file, MODULE, Options::PLAIN)?;
     }

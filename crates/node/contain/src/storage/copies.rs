@@ -10,13 +10,15 @@ use std::time::{Duration, SystemTime};
 
 use afield_content_cache::space::{Amount, Reserve, Space};
 use afield_content_cache::tree::{self, entries};
+use afield_linux::own_files::has_hex_name;
 use tracing::debug;
 
 use super::{Storage, existing, is_older, lock, name_of, remove_if_empty};
 
 pub(super) const KEPT: &str = "kept";
-pub(super) const SIZES: &str = "sizes";
+const SIZES: &str = "sizes";
 pub(super) const CONFINED: &str = "confined-";
+const NAME_DIGITS: usize = 8;
 pub(super) const KEPT_TIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The limits for one home. Its copies also take at most a quarter of the disk.
@@ -73,7 +75,7 @@ impl Storage {
     /// Returns the directories for confined jobs' copies, and the other jobs' copies.
     fn top_level(&self) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
         let all = entries(&self.0.join(KEPT))?.into_iter();
-        Ok(all.partition(|path| name_of(path).starts_with(CONFINED)))
+        Ok(all.partition(|path| has_hex_name(path, CONFINED, 32)))
     }
 
     /// Lists the copies, newest first.
@@ -82,6 +84,7 @@ impl Storage {
         for directory in confined {
             paths.extend(entries(&directory)?);
         }
+        paths.retain(|path| has_hex_name(path, "", NAME_DIGITS));
 
         let mut copies = Vec::new();
         for path in paths {
@@ -114,6 +117,20 @@ impl Storage {
     /// Removes all copies.
     pub fn clear(&self) -> io::Result<()> {
         self.copies()?.iter().try_for_each(Kept::remove)
+    }
+
+    /// Removes all copies with their directories.
+    pub(super) fn remove_copies(&self) -> io::Result<()> {
+        self.clear()?;
+        for record in entries(&self.0.join(SIZES))? {
+            if has_hex_name(&record, "", NAME_DIGITS) && record.is_symlink() {
+                existing(fs::remove_file(record))?;
+            }
+        }
+
+        let mut directories = self.top_level()?.0;
+        directories.extend([KEPT, SIZES].map(|name| self.0.join(name)));
+        directories.iter().try_for_each(|path| remove_if_empty(path))
     }
 
     /// Removes the oldest copies, until they add up to `bytes`.

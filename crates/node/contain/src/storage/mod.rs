@@ -29,10 +29,11 @@ use std::time::{Duration, Instant};
 use afield_content_cache::space::Amount;
 use afield_content_cache::tree::{self, entries};
 use afield_link::origin::OURS;
+use afield_linux::own_files::{self, HOME_DIGITS, has_hex_name};
 use afield_linux::{Pid, clone, process};
 
 use self::caches::PROJECTS;
-use self::copies::{KEPT, KEPT_TIME, SIZES};
+use self::copies::KEPT_TIME;
 
 /// Where the sandbox has the directory.
 pub const PATH: &str = "/.afield/roots/storage";
@@ -62,6 +63,7 @@ impl Storage {
     /// Lists those of all homes in a [`location`], in the order in which they may be locked.
     pub fn all_in(directory: &Path) -> io::Result<Vec<Self>> {
         let mut paths = entries(directory)?;
+        paths.retain(|path| has_hex_name(path, "", HOME_DIGITS) || path.ends_with("embedded"));
         paths.sort();
         Ok(paths.into_iter().map(Self).collect())
     }
@@ -91,9 +93,7 @@ impl Storage {
         self.sweep()?;
         self.remove_slots(|_| true)?;
         remove_if_empty(&self.0.join(PROJECTS))?;
-        for name in [KEPT, SIZES] {
-            tree::remove(&self.0.join(name))?;
-        }
+        self.remove_copies()?;
         self.0
             .join(JOBS)
             .ancestors()
@@ -121,7 +121,7 @@ impl Storage {
             [_, boot, device, _] if boot == OURS.boot => device == self.device()?,
             [machine, _, _, _] => machine == OURS.machine,
             // Release 0.5 does not name the machine.
-            _ => is_older(job, KEPT_TIME),
+            _ => has_hex_name(job, "", 16) && is_older(job, KEPT_TIME),
         };
         if !is_ours {
             return Ok(false);
@@ -187,10 +187,7 @@ pub(crate) fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn remove_if_empty(directory: &Path) -> io::Result<()> {
-    match existing(fs::remove_dir(directory)) {
-        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(error),
-        _ => Ok(()),
-    }
+    own_files::remove_if_empty(directory).map(drop)
 }
 
 /// Removes ended jobs' files in the background. The sandbox's init has one.

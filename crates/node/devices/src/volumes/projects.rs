@@ -20,7 +20,7 @@ impl Volumes {
         for (target, project) in claims.iter().take(DIRECTORIES_MAX) {
             let folder = self.folder(target.as_ref());
             let recorded = read(&folder)?;
-            let is_new = recorded != Some(*project)
+            let is_new = !recorded.is_some_and(|it| it.is_same(*project))
                 && fs::read_dir(folder.join(DATA))
                     .map_err(at(&folder))?
                     .next()
@@ -98,11 +98,19 @@ fn parse(text: &str) -> Option<Project> {
         levels: words.next()?.parse().ok()?,
         inode: words.next()?.parse().ok()?,
         birth_ns: words.next()?.parse().ok()?,
+        mount_levels: words.next().map(str::parse).transpose().ok()?,
     })
 }
 
 fn write(folder: &Path, project: Project) -> io::Result<()> {
-    let text = format!("{} {} {}\n", project.levels, project.inode, project.birth_ns);
+    let mount = project
+        .mount_levels
+        .map(|levels| format!(" {levels}"))
+        .unwrap_or_default();
+    let text = format!(
+        "{} {} {}{mount}\n",
+        project.levels, project.inode, project.birth_ns
+    );
     atomic_file::replace(&folder.join(PROJECT), text.as_bytes(), Options::PLAIN.synced())
 }
 

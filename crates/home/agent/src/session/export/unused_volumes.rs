@@ -100,5 +100,5 @@ fn subject(node: &str) -> String {
 }
 
 fn path_of(volume: &Volume) -> String {
-    printable(&volume.target.to_string_lossy())
+    afield_text::shown_path(volume.target.as_ref())
 }

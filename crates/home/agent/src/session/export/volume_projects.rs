@@ -3,20 +3,21 @@
 //! A session's volumes are mounted again once a directory above one has been replaced, so only the first job after that,
 //! or after home's directory was removed or emptied, waits for the node.
 //!
-//! A volume records the inode number and birth time of the directory above it. Without birth times, as on
+//! A volume records the inode number and birth time of its project, or else of the directory above it. Without birth times, as on
 //! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
 //! empty or removed.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
 use afield_confine::copies::{Cleaning, note_directory};
 use afield_link::resources::{Project, Volume, VolumeRequest};
 use afield_link::wire::presentable;
-use afield_text::{printable, shell_word};
+use afield_text::{printable, shell_word, shown_path};
 use afield_view::View;
 use afield_view::notice_history::NoticeHistory;
-use afield_view::volumes::{is_orphaned, project_of, warning};
+use afield_view::volumes::{is_in_place, is_orphaned, project_of, warning};
 
 use super::{Export, node_directories, unused_volumes};
 
@@ -26,7 +27,7 @@ impl Export {
         let (node, history) = (self.link.name(), &NoticeHistory::new(state));
         let mut notices = Vec::new();
         for directory in &view.resources.directories {
-            let subject = format!("hidden {node} {}", directory.target().display());
+            let subject = format!("hidden {node} {}", shown_path(directory.target()));
             let message = node_directories::hidden_files(directory.target(), state);
             notices.extend(history.news(&subject, Vec::from_iter(message)));
         }
@@ -97,6 +98,7 @@ impl Export {
                 )),
             }
         }
+        self.update_records(&claims, &volumes)?;
         loan.set_owns_volumes(warnings.is_empty());
 
         let is_other = |volume: &Volume| claims.iter().all(|(target, _)| *target != volume.target);
@@ -107,6 +109,24 @@ impl Export {
             history,
         );
         Ok([warnings, news].concat())
+    }
+
+    /// Corrects the records of volumes that a project has since come to name, or whose mount point is not the recorded one.
+    fn update_records(&self, claims: &[(OsString, Project)], volumes: &[Volume]) -> io::Result<()> {
+        for (target, project) in claims {
+            let is_outdated = |recorded: Project| recorded != *project && recorded.levels <= project.levels;
+            let volume = volumes.iter().find(|volume| volume.target == *target);
+            if volume.is_some_and(|volume| volume.project.is_some_and(is_outdated) && is_in_place(volume)) {
+                let request = VolumeRequest::Adopt {
+                    target: target.clone(),
+                    project: *project,
+                    former: None,
+                };
+                let answer = self.link.node().volumes(request);
+                answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -125,7 +145,7 @@ fn not_cleaned(target: &Path, cleaning: Cleaning, node: &str) -> String {
 /// Announces a new volume, and names the one among `others` that the project had before it was renamed.
 fn announcement(target: &Path, project: Project, others: &[Volume], node: &str) -> String {
     let former = others.iter().find(|other| {
-        other.project == Some(project)
+        other.project.is_some_and(|it| it.is_same(project))
             && Path::new(&other.target).file_name() == target.file_name()
             && is_orphaned(other)
     });
