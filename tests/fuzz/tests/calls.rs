@@ -527,6 +527,10 @@ impl Home for StubPeer {
         Ok(None)
     }
 
+    fn uses_directories(&self, _: Vec<(u64, Pid)>, _: bool) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn receipts(&self, _: Vec<Target>, answer: Answer<Vec<Receipt>>) -> Result<(), ()> {
         answer.send(&Vec::new()).map_err(|_| ())
     }

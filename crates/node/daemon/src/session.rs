@@ -427,6 +427,8 @@ fn serve_sandbox(
     start("directories", move || {
         crate::moved_directories::follow(&following, &moved, &tasks_for_lookups)
     })?;
+    let scanned = Arc::clone(&files);
+    start("directory use", move || scanned.report_used_directories())?;
     let (spawning, spawner_files) = (Arc::clone(&supervisor), Arc::clone(&files));
     let (setting_up, setup) = channel();
     let booster = sandbox

@@ -98,6 +98,7 @@ pub mod receipts;
 mod revalidate;
 mod server;
 mod timeout;
+mod used_directories;
 
 pub use crate::proc::NODE_FACTS;
 pub use crate::readers::drain_requests;

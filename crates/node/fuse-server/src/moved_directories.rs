@@ -5,9 +5,9 @@
 //! the entry. The session makes one for each directory that this module reports.
 //!
 //! That lookup needs replies from home, so frames cannot wait for it as they do for an invalidation. `..` is therefore wrong for a
-//! few round trips. It stays wrong if home reports no single changes, or has evicted its descriptor of the directory and so cannot
-//! find it. It also does if the directory has one of the sandbox's mounts below it: under its new name, the entry would lose the
-//! protection that keeps those attached.
+//! few round trips. It stays wrong if home reports no changes, or has closed its descriptor before it learned of the directory's
+//! [use](crate::used_directories). It also does if the directory has one of the sandbox's mounts below it: under its new name, the
+//! entry would lose the protection that keeps those attached.
 
 use std::collections::BTreeSet;
 
@@ -18,14 +18,21 @@ use crate::FuseServer;
 
 #[derive(Debug, Default)]
 pub(crate) struct MovedDirectories {
-    /// Holds only inodes that the kernel knew when they were added.
-    candidates: Mutex<BTreeSet<u64>>,
+    candidates: Mutex<Candidates>,
     added: Condvar,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Candidates {
+    /// Holds only inodes that the kernel knew when they were added.
+    inodes: BTreeSet<u64>,
+    /// Whether home has lost track of changes, so that any directory may have moved.
+    includes_all: bool,
 }
 
 /// Returns the files that may be moved directories. A move changes the attributes of the directory itself, and home sends
 /// fresh attributes only for regular files.
-pub(crate) fn changed_directories(news: &Invalidations<'_>) -> BTreeSet<u64> {
+pub(crate) fn changed_directories(news: &Invalidations<'_>) -> Candidates {
     let mut inodes = BTreeSet::from_iter(news.changes.iter().filter_map(|change| match change {
         Change::Attributes { inode } => Some(*inode),
         _ => None,
@@ -33,15 +40,18 @@ pub(crate) fn changed_directories(news: &Invalidations<'_>) -> BTreeSet<u64> {
     for fresh in &news.fresh_attributes {
         inodes.remove(&fresh.inode);
     }
-    inodes
+    let includes_all = news.changes.contains(&Change::Everything);
+    Candidates { inodes, includes_all }
 }
 
 impl FuseServer {
     /// Call once the file client has recorded the invalidations that have changed `directories`.
-    pub(crate) fn note_moved(&self, mut directories: BTreeSet<u64>) {
-        directories.retain(|&inode| self.is_displaced(inode));
-        if !directories.is_empty() {
-            self.moved_directories.candidates.lock().extend(directories);
+    pub(crate) fn note_moved(&self, mut directories: Candidates) {
+        directories.inodes.retain(|&inode| self.is_displaced(inode));
+        if directories.includes_all || !directories.inodes.is_empty() {
+            let mut candidates = self.moved_directories.candidates.lock();
+            candidates.inodes.extend(directories.inodes);
+            candidates.includes_all |= directories.includes_all;
             self.moved_directories.added.notify_one();
         }
     }
@@ -50,8 +60,16 @@ impl FuseServer {
     pub fn next_moved_directory(&self) -> u64 {
         let mut candidates = self.moved_directories.candidates.lock();
         loop {
-            match candidates.pop_first() {
+            if std::mem::take(&mut candidates.includes_all) {
+                // The lookup of a directory also moves those above it.
+                drop(candidates);
+                let used = self.scan_processes();
+                candidates = self.moved_directories.candidates.lock();
+                candidates.inodes.extend(used.into_keys());
+            }
+            match candidates.inodes.pop_first() {
                 Some(inode) => return inode,
+                None if candidates.includes_all => {}
                 None => candidates = self.moved_directories.added.wait(candidates),
             }
         }

@@ -66,6 +66,7 @@ pub struct FuseServer {
     pub(crate) barrier: barrier::Barrier,
     pub(crate) expiry: expiry::Expiry,
     pub(crate) moved_directories: crate::moved_directories::MovedDirectories,
+    pub(crate) used_directories: crate::used_directories::UsedDirectories,
     pub(crate) revalidation: revalidate::Revalidation,
 }
 
@@ -97,6 +98,7 @@ impl FuseServer {
             barrier: barrier::Barrier::default(),
             expiry: expiry::Expiry::new(),
             moved_directories: Default::default(),
+            used_directories: Default::default(),
             revalidation: revalidate::Revalidation::default(),
         }
     }

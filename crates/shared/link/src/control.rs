@@ -26,6 +26,9 @@ use crate::stream::{LinkError, Writer};
 use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
+/// Maximum number of directories in one call of [`Home::uses_directories`].
+pub const USED_DIRECTORIES_MAX: usize = 4096;
+
 /// Operations that home calls on a node.
 #[interface(name = "afield.node", version = 22)]
 pub trait Node {
@@ -435,6 +438,10 @@ pub trait Home {
     /// another kind of file.
     #[at_most_once]
     fn path_of(&self, inode: u64) -> Option<Vec<u8>>;
+    /// Reports the IDs of directories that processes are in or have open, each with a guest that does. A list that `is_complete`
+    /// replaces the earlier ones.
+    #[maybe]
+    fn uses_directories(&self, directories: Vec<(u64, Pid)>, is_complete: bool);
 }
 
 /// A setting of a process that both kernels hold, and whose change cannot fail.

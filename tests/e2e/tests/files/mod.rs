@@ -13,6 +13,7 @@ mod live_names;
 mod lock_memory;
 mod mapped_stores;
 mod moved_directories;
+mod quiet_directories;
 mod shared_files;
 mod trees;
 mod unpacking;

@@ -5,6 +5,8 @@ use std::mem::MaybeUninit;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_linux::Timer;
+
 use super::deaths::shutdown::SHUTDOWN_TIMEOUT;
 use super::guests::events::Event;
 use super::guests::poller::Ready;
@@ -25,7 +27,11 @@ const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
 /// Interval at which home's file server closes its unused cached descriptors. Otherwise an idle node would
 /// keep home's mounts busy.
-const TRIM_PERIOD: Duration = Duration::from_secs(5);
+const TRIM_PERIOD: Timer = Timer::new(
+    "idle-descriptors",
+    Duration::from_secs(5),
+    Duration::from_millis(100),
+);
 
 /// Interval between checks that the disks of inherited files still have room for write-behind.
 const SPACE_PERIOD: Duration = Duration::from_secs(1);
@@ -99,7 +105,7 @@ impl EventLoop {
             session,
             match session.deaths.guest_count() {
                 _ if session.guests.streams().is_unfinished() => UNFINISHED_PERIOD,
-                0 => TRIM_PERIOD.min(SETTLING_TIME.get() / 2),
+                0 => TRIM_PERIOD.get().min(SETTLING_TIME.get() / 2),
                 _ => WATCH_PERIOD,
             },
         )?;
@@ -139,7 +145,7 @@ impl EventLoop {
             return Ok(());
         }
 
-        if is_due(&mut self.trimmed, TRIM_PERIOD) {
+        if is_due(&mut self.trimmed, TRIM_PERIOD.get()) {
             session.export.files().tree.trim();
         }
 

@@ -287,6 +287,25 @@ impl Home for Server<'_> {
         Ok(self.session.export.files().tree.visible_path(inode))
     }
 
+    fn uses_directories(&self, directories: Vec<(u64, Pid)>, is_complete: bool) -> Result<(), SessionError> {
+        if directories.len() > afield_link::control::USED_DIRECTORIES_MAX {
+            return Err(SessionError::Violation(
+                "too many directories reported".to_owned(),
+            ));
+        }
+
+        let files = self.session.export.files();
+        for (inode, user) in files.used_directories.update(&directories, is_complete) {
+            let text = format!(
+                "the directory {} was moved just as the job began to use it, and afield cannot find it, so `..` there may still \
+                 mean its former parent: `cd` to the new path, or start the job again",
+                afield_link::wire::presentable(&files.tree.last_path(inode, None).to_string_lossy())
+            );
+            self.session.guests.notices().notice_once(user, text)?;
+        }
+        Ok(())
+    }
+
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {
         self.session.reports.report_starvation(pid)
     }

@@ -17,6 +17,7 @@
 //! | `inodes` | inode table and descriptor cache |
 //! | `places` | files whose inode numbers are ambiguous |
 //! | `tree` | inodes and paths through the chain of layers; sessions that share one |
+//! | `used_directories` | descriptors of the directories that the node's processes use |
 //! | `devices` | several home file systems under one mount |
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
 //! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
@@ -81,6 +82,7 @@ pub(crate) mod sys;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tree;
+mod used_directories;
 mod working_directory;
 mod write_behind;
 mod xattr;
@@ -258,6 +260,7 @@ pub struct FileService {
     pub names: Names,
     /// Requests that the node has already acknowledged.
     pub deferral: Deferral,
+    pub used_directories: used_directories::UsedDirectories,
     delegations: Delegations,
     changes: Changes,
     free_space: free_space::FreeSpace,
@@ -295,6 +298,7 @@ impl FileService {
             labels: labels::Labels::new(),
             names: Names::new(&tree, &cache, &open_files),
             deferral: Deferral::new(&tree, &cache, options.speculates),
+            used_directories: used_directories::UsedDirectories::new(&tree),
             delegations: Delegations::new(&tree, &cache),
             changes: Changes::default(),
             free_space: Default::default(),

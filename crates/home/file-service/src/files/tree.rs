@@ -349,15 +349,19 @@ impl Tree {
     }
 
     /// Returns the last known path of the file or directory entry that a FUSE request concerns, for statistics.
-    /// Opens nothing. The path starts with `...` if an ancestor's name is unknown.
     pub fn path_of_request(&self, request: &[u8]) -> PathBuf {
-        const DEPTH_MAX: usize = 64;
-
         let Ok(request) = RequestCursor::new(request) else {
             return PathBuf::new();
         };
-        let mut id = request.header.inode;
-        let mut names = Vec::from_iter(request.entry_name().map(CStr::to_owned));
+        self.last_path(request.header.inode, request.entry_name())
+    }
+
+    /// Returns the last known path of an inode, with `name` appended if given. Opens nothing. The path starts with `...` if an
+    /// ancestor's name is unknown.
+    pub fn last_path(&self, mut id: u64, name: Option<&CStr>) -> PathBuf {
+        const DEPTH_MAX: usize = 64;
+
+        let mut names = Vec::from_iter(name.map(CStr::to_owned));
         while id != ROOT_INODE
             && names.len() < DEPTH_MAX
             && let Ok(inode) = self.inodes.get(id)

@@ -133,6 +133,7 @@ impl Home {
             return Ok(Some(outcome));
         }
 
+        let member = context.caller.filter(|caller| is_contained && caller.has_started);
         match (request.opcode, found, tid) {
             (Opcode::Lookup, ..) => {
                 if dev::has_no_terminal(server, request, caller) {
@@ -164,8 +165,9 @@ impl Home {
                 }
             }
             // The processes of a contained job have one deputy, which follows none of them.
-            (Opcode::Access, ..)
-                if is_contained && context.caller.is_some_and(|caller| caller.has_started) => {}
+            (Opcode::Access, ..) if member.is_some() => {
+                member.inspect(|member| server.note_entering(member.pid, request));
+            }
             (Opcode::Access, _, Some(tid)) => mark_directory(server, tid, request)?,
             (Opcode::Rename | Opcode::Rename2, _, Some(tid)) => {
                 server.context.guests.replace_stale_rename(tid, false);

@@ -474,6 +474,10 @@ fn call_every_procedure(s: &mut Scene) {
                 .begin_receipts((0..64).map(afield_link::undelivered::Target::Inode).collect())
                 .map(|call| pending.push(Box::new(call))),
             "leftovers_changed" => home.leftovers_changed(),
+            "uses_directories" => home.uses_directories(
+                Vec::from_iter((0..64).map(|inode| (inode, afield_linux::Pid::new(pid)))),
+                true,
+            ),
             "spooling" => home.spooling(false),
             "waits" => home.waits(afield_link::outage::WaitingCall {
                 pid: afield_linux::Pid::new(own),

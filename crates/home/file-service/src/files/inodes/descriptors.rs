@@ -3,7 +3,7 @@
 //! The number of descriptors is bounded. The least recently used ones are closed and later reopened by parent
 //! directory and name. If none of the known names leads to the inode any more, the result is `ESTALE`, which makes
 //! the kernel repeat the path lookup. An inode keeps its descriptor while it is open, or if the node itself removed its
-//! last name.
+//! last name. A directory that has moved is also found through an open one below it.
 //!
 //! NFS renames a removed file to `.nfsXXXX` while any descriptor refers to it, so that its directory cannot be
 //! removed; SMB and FUSE do likewise for open files. Files on shared file systems have a descriptor
@@ -11,6 +11,7 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
@@ -38,6 +39,7 @@ impl InodeTable {
             None => credentials.as_service(|| {
                 let layers = self.chain.enter(Pid::NONE, credentials);
                 match self.reopen(layers, inode) {
+                    Err(Errno::STALE) if inode.is_directory() => self.reopen_from_below(layers, inode),
                     Err(Errno::STALE) => self.reopen_by_other_name(layers, inode),
                     result => result,
                 }
@@ -285,18 +287,36 @@ impl InodeTable {
         Ok(descriptor)
     }
 
+    /// Finds a moved directory that is above a pinned one, whose descriptor shows the new path.
+    fn reopen_from_below(&self, layers: Next<'_>, inode: &Inode) -> Result<Arc<PathDescriptor>> {
+        let root = self.get(ROOT_INODE)?.resident().ok_or(Errno::STALE)?;
+        let pinned = Vec::from_iter(self.open_directories.lock().iter().copied());
+
+        let found = pinned.into_iter().find_map(|id| {
+            // Outdated locations can form a cycle.
+            let ancestors = std::iter::successors(Some(id), |id| self.get(*id).ok()?.parent());
+            let levels = ancestors.take(DEPTH_MAX).position(|id| id == inode.id)?;
+
+            let below = layers.path(&self.get(id).ok()?.resident()?.file).ok()?;
+            let above = below.ancestors().nth(levels)?;
+            let path = above.strip_prefix(layers.path(&root.file).ok()?).ok()?;
+            let file = layers
+                .resolve(&root.file, path.as_os_str().as_bytes(), false)
+                .ok()?;
+            inode.identity.matches(&layers.stat(&file).ok()?).then_some(file)
+        });
+        Ok(self.cache_descriptor(inode, found.ok_or(Errno::STALE)?))
+    }
+
     /// Finds a file that has lost its latest name, as one in a package store does when an installed tree is removed.
     fn reopen_by_other_name(&self, layers: Next<'_>, inode: &Inode) -> Result<Arc<PathDescriptor>> {
         let names = inode.other_names.lock().to_vec();
-        let found = names
-            .iter()
-            .filter(|_| !inode.is_directory())
-            .find_map(|(parent, name)| {
-                let directory = self.reopen(layers, &self.get(*parent).ok()?).ok()?;
-                let file = layers.lookup(&directory.entry(name)).ok()?;
-                let is_same = inode.identity.matches(&layers.stat(&file).ok()?);
-                is_same.then_some((file, (*parent, &**name)))
-            });
+        let found = names.iter().find_map(|(parent, name)| {
+            let directory = self.reopen(layers, &self.get(*parent).ok()?).ok()?;
+            let file = layers.lookup(&directory.entry(name)).ok()?;
+            let is_same = inode.identity.matches(&layers.stat(&file).ok()?);
+            is_same.then_some((file, (*parent, &**name)))
+        });
 
         let (file, place) = found.ok_or(Errno::STALE)?;
         self.set_location(inode, Some(place));

@@ -264,3 +264,28 @@ fn threads_share_the_service() {
     assert_eq!((inodes, handles, descriptors), (1, 0, 1));
     assert_eq!(std::fs::metadata(client.path("0")).unwrap().nlink(), 2);
 }
+
+#[test]
+fn a_used_directory_and_those_above_it_are_found_after_a_move() {
+    let client = Client::new();
+    std::fs::create_dir_all(client.path("top/middle/used")).unwrap();
+    let top = client.inode("top");
+    let middle = client.lookup(top, "middle").unwrap().inode;
+    let used = client.lookup(middle, "used").unwrap().inode;
+    let (service, user) = (&client.service, afield_linux::Pid::new(7));
+
+    // The descriptors are already closed when the use is reported.
+    service.tree.inodes.evict_all();
+    assert_eq!(service.used_directories.update(&[(used, user)], false), []);
+    service.tree.inodes.evict_all();
+    assert_eq!(service.counts().descriptors, 2);
+
+    std::fs::rename(client.path("top"), client.path("moved")).unwrap();
+    assert_eq!(client.lookup(middle, "used").unwrap().inode, used);
+    service.tree.inodes.evict_all();
+    assert_eq!(client.lookup(top, "middle").unwrap().inode, middle);
+
+    service.used_directories.update(&[], true);
+    service.tree.inodes.evict_all();
+    assert_eq!(service.counts().descriptors, 1);
+}
