@@ -201,6 +201,10 @@ impl Node for StubPeer {
         answer.send(&vec![Pid::new(1)]).map_err(|_| ())
     }
 
+    fn report_opens(&self, answer: Answer<()>) -> Result<(), ()> {
+        answer.send(&()).map_err(|_| ())
+    }
+
     fn statistics(&self, _: bool, answer: Answer<Statistics>) -> Result<(), ()> {
         answer.send(&Statistics::default()).map_err(|_| ())
     }

@@ -330,6 +330,13 @@ impl Node for Server {
         Ok(())
     }
 
+    fn report_opens(&self, answer: Answer<()>) -> Result<(), SessionError> {
+        let files = Arc::clone(&self.files);
+        self.reply_from_thread(answer, move || {
+            afield_fuse_server::home::cached_opens::send(&files)
+        })
+    }
+
     fn shared(
         &self,
         pid: Pid,

@@ -83,6 +83,10 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn guests(&self) -> Vec<Pid>;
+    /// Returns once the node has [reported](Home::opened_from_cache) the opens that the invalidations so far may concern.
+    #[at_most_once]
+    #[later]
+    fn report_opens(&self);
     /// Returns the node's statistics for its session with this home, such as the number of guests. If
     /// `stages` is set, the node also starts recording a latency breakdown of this RPC.
     #[at_least_once(timeout = "5s")]

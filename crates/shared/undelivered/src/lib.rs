@@ -2,7 +2,8 @@
 //!
 //! A session holds each write in its [`ledger`] until home sends a receipt. If none comes, or it reports a loss, the writes go
 //! to a file ([`mod@format`]) in the node's [`directory`]. Home fetches that into its [`store`], from which the user can make a
-//! [`copy`] of each file that includes them. [`stale_reads`] lists the changes that an outage has held up in the other direction.
+//! [`copy`] of each file that includes them. [`stale_reads`] lists the changes that an outage has held up in the other direction,
+//! and [`snapshots`] finds those that no node has reported.
 //!
 //! This crate never writes to a path that a node has named.
 //!
@@ -13,6 +14,7 @@ pub mod copy;
 pub mod directory;
 pub mod format;
 pub mod ledger;
+pub mod snapshots;
 pub mod stale_reads;
 pub mod store;
 #[cfg(test)]

@@ -133,7 +133,7 @@ pub fn warning(files: &BTreeSet<PathBuf>) -> Option<String> {
         _ => format!(r"They include {words}. Run `afield recover --stale | xargs -d '\n' touch -c`"),
     };
     Some(format!(
-        "{} changed during an outage, and a job then read the old contents, so its results may be stale but look up to date. \
+        "{} changed during an outage, and a job may have read the old contents, so its results may be stale but look up to date. \
          {remedy} and build again, or end this warning with `afield recover --dismiss`",
         counted(files.len(), "file", "files")
     ))

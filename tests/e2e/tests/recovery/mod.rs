@@ -12,3 +12,4 @@ mod rerun;
 mod slow_links;
 mod spooling;
 mod stale_reads;
+mod unreported_reads;

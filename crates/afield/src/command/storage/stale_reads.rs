@@ -1,6 +1,7 @@
-//! Shows and dismisses the files whose former contents a job has read during an outage.
+//! Shows and dismisses the files whose former contents a job may have read during an outage.
 
 use afield_text::printable;
+use afield_undelivered::snapshots::Snapshots;
 use afield_undelivered::stale_reads::StaleReads;
 
 use crate::config::Settings;
@@ -10,12 +11,18 @@ use crate::output::output;
 /// Implements `afield recover --stale`, or `--dismiss` if it `dismisses`.
 pub fn run(settings: &Settings, dismisses: bool) -> Result<u8, Failure> {
     let list = StaleReads::new(&settings.store());
-    let failed = about(list.path().display());
+    let snapshots = Snapshots::new(&settings.store());
     if dismisses {
-        return list.dismiss().map(|()| 0).map_err(failed);
+        snapshots.dismiss().map_err(about(snapshots.path().display()))?;
+        return list.dismiss().map(|()| 0).map_err(about(list.path().display()));
     }
 
-    let files = list.files().map_err(failed)?;
+    // In this order, a file is not missed while the agent moves it to the list.
+    let mut files = snapshots
+        .all_changed()
+        .map_err(about(snapshots.path().display()))?;
+    files.extend(list.files().map_err(about(list.path().display()))?);
+
     let mut lines = Vec::new();
     for file in files {
         // `xargs` needs the very bytes.

@@ -10,6 +10,7 @@ use afield_linux::Timer;
 use super::deaths::shutdown::SHUTDOWN_TIMEOUT;
 use super::guests::events::Event;
 use super::guests::poller::Ready;
+use super::outages::unreported_reads::UnreportedReads;
 use super::parts::WeakPart;
 use super::reports::transfers;
 use super::rest::SETTLING_TIME;
@@ -51,6 +52,7 @@ pub(crate) struct EventLoop {
     trimmed: Instant,
     owners_checked: Instant,
     space_checked: Instant,
+    unreported_reads: UnreportedReads,
     /// Set once [`Event::Ended`] has been returned.
     shutdown_deadline: Option<Instant>,
 }
@@ -69,6 +71,7 @@ impl Iterator for EventLoop {
                 return Some(event);
             }
             if let Some(reason) = self.session.guests.ending().reason() {
+                self.unreported_reads.finish(&self.session.outages);
                 let deadline = self.shutdown_deadline.insert(Instant::now() + SHUTDOWN_TIMEOUT);
                 self.session.deaths.close_files(*deadline);
                 return Some(Event::Ended {
@@ -94,6 +97,7 @@ impl EventLoop {
             trimmed: now,
             owners_checked: now,
             space_checked: now,
+            unreported_reads: UnreportedReads::new(WeakPart::new(session)),
             shutdown_deadline: None,
         }
     }
@@ -136,6 +140,8 @@ impl EventLoop {
 
         if is_due(&mut self.metered, transfers::PERIOD) || session.guests.deputies().count() == 0 {
             session.reports.tick_transfers(session.outages.is_catching_up());
+            let has_guests = session.deaths.guest_count() > 0;
+            self.unreported_reads.check(&session.outages, has_guests)?;
             session.rest.check(session)?;
         }
         if is_due(&mut self.space_checked, SPACE_PERIOD) {

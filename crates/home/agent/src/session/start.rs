@@ -166,6 +166,7 @@ pub fn start_job(
         ));
         return Ok(());
     }
+    session.outages.warn_of_unreported_reads()?;
     if request.supervisor.is_none() {
         session.outages.remind_of_stale_reads(pid)?;
     }

@@ -118,6 +118,10 @@ impl Asked for RecordedCalls {
         self.add(RecordedCall::Kill(pid))
     }
 
+    fn report_opens(&self, answer: Answer<()>) -> Result<(), String> {
+        answer.send(&()).map_err(|error| error.to_string())
+    }
+
     fn guests(&self, answer: Answer<Vec<Pid>>) -> Result<(), String> {
         let guests = self.1.lock().clone();
         answer.send(&guests).map_err(|error| error.to_string())

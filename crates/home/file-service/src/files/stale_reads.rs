@@ -18,6 +18,7 @@ use afield_linux::Pid;
 
 use super::inodes::InodeIdentity;
 use super::{FileService, Tree, proc_path};
+use crate::chain::File;
 
 /// How much earlier than its change a file's time can be, on the coarsest file systems.
 const GRANULARITY_MS: u64 = 2000;
@@ -30,21 +31,53 @@ struct Missed {
     names: HashMap<(u64, Vec<u8>), u64>,
 }
 
+/// The IDs of the files that a node may be able to open and read without home.
+#[derive(Debug, PartialEq, Eq)]
+pub struct CachedFiles(Vec<u64>);
+
+impl CachedFiles {
+    pub fn of(files: &FileService) -> Self {
+        let caches = files.cache.coherence().is_some();
+        let mut inodes = files.tree.inodes.select(|inode| {
+            caches && inode.identity.kind == libc::S_IFREG && inode.was_open() && !inode.is_unwatchable()
+        });
+        inodes.retain(|inode| inode.kernel_file().is_none() && !inode.is_nameless());
+
+        let mut ids = Vec::from_iter(inodes.iter().map(|inode| inode.id));
+        ids.sort_unstable();
+        Self(ids)
+    }
+
+    /// Returns the paths at home of the names under which the node knows them.
+    pub fn paths(&self, files: &FileService) -> Vec<PathBuf> {
+        let tree = &files.tree;
+        let paths = self.0.iter().filter_map(|&inode| {
+            let path = known_path(tree, inode, |_, _| {})?;
+            match tree.inodes.chain.redirects() {
+                true => Some(stored_path(&tree.resolve(Pid::NONE, &path, true).ok()?, path)),
+                false => Some(OsString::from_vec(path).into()),
+            }
+        });
+        paths.collect()
+    }
+}
+
+/// Returns the paths at home of the `cached` files whose changes may not have reached a node that was last heard at `contact_ms`.
+pub fn changed_since(files: &FileService, cached: &CachedFiles, contact_ms: u64) -> Vec<PathBuf> {
+    let since_ms = contact_ms.saturating_sub(LATE_MS);
+    let Some(missed) = Missed::read(files, 0, since_ms, contact_ms) else {
+        return Vec::new();
+    };
+
+    let changes = (cached.0.iter()).filter_map(|&inode| missed.first_change(&files.tree, inode, contact_ms));
+    changes.map(|(path, _)| path).collect()
+}
+
 /// Returns the paths at home of those `opens` that may have given a guest outdated contents.
 pub fn find(files: &FileService, opens: &CachedOpens) -> Vec<PathBuf> {
-    let mut missed = Missed::default();
-    if let Some(session) = files.cache.coherence() {
-        session.history(opens.position, |change, time_ms| match change {
-            Change::Everything if time_ms == 0 => missed.everything = Some(opens.contact_ms),
-            Change::Everything => missed.everything = Some(time_ms),
-            Change::Contents { inode } => _ = missed.contents.insert(inode, time_ms),
-            Change::Name { directory, name } => _ = missed.names.insert((directory, name.to_vec()), time_ms),
-            Change::Attributes { .. } => {}
-        });
-    }
-    if missed.everything.is_none() && missed.contents.is_empty() && missed.names.is_empty() {
+    let Some(missed) = Missed::read(files, opens.position, 0, opens.contact_ms) else {
         return Vec::new();
-    }
+    };
 
     let now_ms = now_ms() as u64;
     let stale = opens.files.iter().filter_map(|&(inode, opened_ms)| {
@@ -56,6 +89,27 @@ pub fn find(files: &FileService, opens: &CachedOpens) -> Vec<PathBuf> {
 }
 
 impl Missed {
+    /// Collects the logged changes from `position` and `since_ms` on. Returns `None` if there are none.
+    fn read(files: &FileService, position: u64, since_ms: u64, contact_ms: u64) -> Option<Self> {
+        let (mut missed, mut has_all) = (Self::default(), false);
+        files
+            .cache
+            .coherence()?
+            .history(position, |change, time_ms| match change {
+                Change::Everything if time_ms == 0 && !has_all => missed.everything = Some(contact_ms),
+                _ if time_ms < since_ms => has_all = true,
+                Change::Everything => missed.everything = Some(time_ms),
+                Change::Contents { inode } => _ = missed.contents.insert(inode, time_ms),
+                Change::Name { directory, name } => {
+                    _ = missed.names.insert((directory, name.to_vec()), time_ms)
+                }
+                Change::Attributes { .. } => {}
+            });
+
+        let is_empty = missed.everything.is_none() && missed.contents.is_empty() && missed.names.is_empty();
+        (!is_empty).then_some(missed)
+    }
+
     /// Returns the file that now has the name under which the node knows `inode`, and since when it has differed.
     fn first_change(&self, tree: &Tree, inode: u64, contact_ms: u64) -> Option<(PathBuf, u64)> {
         let known = tree
@@ -63,16 +117,11 @@ impl Missed {
             .get(inode)
             .ok()
             .filter(|it| it.kernel_file().is_none())?;
-        let (mut at, mut path) = (inode, Vec::new());
         let (mut suspected, mut renamed) = (Vec::from_iter(self.everything), Vec::<u64>::new());
-        // Outdated locations can form a cycle.
-        while at != ROOT_INODE && path.len() < libc::PATH_MAX as usize {
-            let step = tree.inodes.get(at).ok()?;
-            let entry = (step.parent()?, step.name()?.into_bytes());
-            suspected.extend(self.contents.get(&at));
-            renamed.extend(self.names.get(&entry));
-            (at, path) = (entry.0, [b"/", &entry.1[..], &path].concat());
-        }
+        let path = known_path(tree, inode, |step, entry| {
+            suspected.extend(self.contents.get(&step));
+            renamed.extend(self.names.get(entry));
+        })?;
         let noticed_ms = *suspected.iter().chain(&renamed).min()?;
 
         let file = tree.resolve(Pid::NONE, &path, true).ok()?;
@@ -93,8 +142,25 @@ impl Missed {
             return None;
         };
 
-        // A layer may store the file under another name.
-        let stored = rustix::fs::readlink(&*proc_path(&file), Vec::new()).map_or(path, |it| it.into_bytes());
-        Some((OsString::from_vec(stored).into(), changed_ms))
+        Some((stored_path(&file, path), changed_ms))
     }
+}
+
+/// Returns the path under which the node knows `inode`. Calls `visit` with the ID and the directory entry of each component.
+fn known_path(tree: &Tree, inode: u64, mut visit: impl FnMut(u64, &(u64, Vec<u8>))) -> Option<Vec<u8>> {
+    let (mut at, mut path) = (inode, Vec::new());
+    // Outdated locations can form a cycle.
+    while at != ROOT_INODE && path.len() < libc::PATH_MAX as usize {
+        let step = tree.inodes.get(at).ok()?;
+        let entry = (step.parent()?, step.name()?.into_bytes());
+        visit(at, &entry);
+        (at, path) = (entry.0, [b"/", &entry.1[..], &path].concat());
+    }
+    Some(path)
+}
+
+/// A layer may store `file` under another name than the `path` that guests see.
+fn stored_path(file: &File, path: Vec<u8>) -> PathBuf {
+    let stored = rustix::fs::readlink(&*proc_path(file), Vec::new()).map_or(path, |it| it.into_bytes());
+    OsString::from_vec(stored).into()
 }

@@ -123,7 +123,7 @@ pub fn note_exit(server: &FuseServer) {
 }
 
 /// Sends the report, if there is one. It must precede any `FORGET`, after which home cannot name a replaced file.
-pub(super) fn send(server: &FuseServer) {
+pub fn send(server: &FuseServer) {
     let recorder = &server.home.cached_opens;
     let _order = recorder.order.lock();
     let Some(report) = recorder.state.lock().unsent.take() else {

@@ -7,13 +7,15 @@ mod catching_up;
 pub(crate) mod leftovers;
 pub(crate) mod reachability;
 mod stale_reads;
+pub(crate) mod unreported_reads;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_link::outage::uptime;
+use afield_undelivered::snapshots::{NodeNames, Snapshots};
 use afield_undelivered::stale_reads::StaleReads;
 
 use self::leftovers::Fetcher;
@@ -31,11 +33,19 @@ pub(crate) struct Outages {
     /// The [`uptime`] at the start of the session.
     began: Duration,
     fetcher: Fetcher,
-    stale_reads: OnceLock<StaleReads>,
+    records: OnceLock<Records>,
     link: Arc<NodeLink>,
     export: Arc<Export>,
     guests: Arc<Guests>,
     reports: Arc<Reports>,
+}
+
+/// Where stale reads are recorded.
+#[derive(Debug)]
+struct Records {
+    list: StaleReads,
+    snapshots: Snapshots,
+    own_snapshot: PathBuf,
 }
 
 impl Outages {
@@ -50,7 +60,7 @@ impl Outages {
             is_catching_up: AtomicBool::new(false),
             began: uptime(),
             fetcher: Fetcher::default(),
-            stale_reads: OnceLock::new(),
+            records: OnceLock::new(),
             link: Arc::clone(link),
             export: Arc::clone(export),
             guests: Arc::clone(guests),
@@ -60,7 +70,19 @@ impl Outages {
 
     /// Keeps the list of stale reads in `store`. Until then, none is reported.
     pub fn record_stale_reads_in(&self, store: &Path) {
-        self.stale_reads.get_or_init(|| StaleReads::new(store));
+        let snapshots = Snapshots::new(store);
+        self.records.get_or_init(|| Records {
+            list: StaleReads::new(store),
+            own_snapshot: snapshots.new_path(self.node_names(), self.link.number()),
+            snapshots,
+        });
+    }
+
+    fn node_names(&self) -> NodeNames<'_> {
+        NodeNames {
+            configured: self.link.name(),
+            host: &self.link.welcome().name,
+        }
     }
 }
 

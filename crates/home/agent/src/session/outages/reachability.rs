@@ -32,7 +32,7 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 
 /// Silence after which a node counts as unreachable: the two-second ping interval plus two seconds for the
 /// reply.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// How long a node must be silent before jobs without a terminal report the outage. The report goes to
 /// standard error. Routine reconnects take less time, so they leave no message in a job's redirected output.
@@ -126,6 +126,11 @@ impl Reachability {
     /// Returns how long home has been awake, if the node has not been in contact since home's last sleep.
     pub fn time_awake(&self) -> Option<Duration> {
         self.times.lock().woke.map(|woke| uptime().saturating_sub(woke))
+    }
+
+    /// Returns the time since the node was last known to be reachable, including home's sleep.
+    pub(super) fn time_away(&self) -> Duration {
+        uptime().saturating_sub(self.times.lock().heard)
     }
 
     /// Returns whether a lack of contact is probably due to home's own sleep.

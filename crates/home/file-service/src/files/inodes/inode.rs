@@ -96,6 +96,8 @@ pub struct Inode {
     pub(super) lookups: AtomicU64,
     /// Number of users, such as open files, that need this inode's cached `O_PATH` descriptor to stay open.
     pub(super) pins: AtomicU32,
+    /// Whether the inode has ever been pinned. The node has none of a file's contents before that.
+    was_open: AtomicBool,
     /// Set for a directory.
     open_directories: Option<Arc<OpenDirectories>>,
     /// Whether the inode's last link may have been removed. If so, its descriptor must stay open, because the
@@ -147,6 +149,7 @@ impl Inode {
             descriptor: Mutex::new(None),
             lookups: AtomicU64::new(0),
             pins: AtomicU32::new(0),
+            was_open: AtomicBool::new(false),
             open_directories: (identity.kind == libc::S_IFDIR).then(|| Arc::clone(open)),
             is_shared: AtomicBool::new(false),
             is_loose: AtomicBool::new(false),
@@ -243,6 +246,7 @@ impl Inode {
     /// Keeps this inode's cached `O_PATH` descriptor open until the returned guard is dropped.
     pub fn pin(self: &Arc<Self>) -> Pin {
         self.pins.fetch_add(1, Ordering::AcqRel);
+        self.was_open.store(true, Ordering::Release);
         self.index_pins();
         Pin(Arc::clone(self))
     }
@@ -258,6 +262,10 @@ impl Inode {
 
     pub fn is_open(&self) -> bool {
         self.pins.load(Ordering::Acquire) > 0
+    }
+
+    pub fn was_open(&self) -> bool {
+        self.was_open.load(Ordering::Acquire)
     }
 
     /// Returns the cached `O_PATH` descriptor, if any.

@@ -119,17 +119,16 @@ impl InodeTable {
     }
 
     pub fn symbolic_links(&self) -> Vec<Arc<Inode>> {
-        let mut links = Vec::new();
+        self.select(|inode| inode.identity.kind == libc::S_IFLNK)
+    }
+
+    /// Returns the inodes that are `wanted`, which must take no lock.
+    pub fn select(&self, wanted: impl Fn(&Inode) -> bool) -> Vec<Arc<Inode>> {
+        let mut inodes = Vec::new();
         for shard in &self.by_id {
-            let shard = shard.read();
-            links.extend(
-                shard
-                    .values()
-                    .filter(|inode| inode.identity.kind == libc::S_IFLNK)
-                    .cloned(),
-            );
+            inodes.extend(shard.read().values().filter(|inode| wanted(inode)).cloned());
         }
-        links
+        inodes
     }
 
     /// Returns up to `most` known children of a directory.

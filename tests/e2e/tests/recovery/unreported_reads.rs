@@ -1,0 +1,143 @@
+//! The warning about edits during an outage survives the end of the job, the session and the agent.
+
+use afield_e2e::{Arena, Running, script, until, variants};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::common::outage::{kill_agent, patient_node, until_named};
+
+/// Starts a job with a volume, which has the files in its cache. Returns it with its guest.
+fn start(options: &[&str]) -> (Arena, Running, Pid) {
+    let arena = patient_node();
+    let home = arena.fingerprint(arena.afield(&[]));
+    arena.admit(&format!("priority=normal,volumes=yes {home}\n"));
+    arena.write("reads.py", script!("stale_reads/reads.py"));
+    arena
+        .prepare("mkdir d next; echo new > next/moved; echo old | tee early late same unread unseen d/moved");
+
+    let mut job = arena.afield_script("cat unread; exec python3 reads.py same early late d/moved");
+    let options = options.iter().chain(&["--node-volume=build"]);
+    job.arguments.splice(2..2, options.map(Into::into));
+    let job = arena.start(&job);
+    let guest = until_named(&arena, "reads ready");
+
+    let find = format!("grep -rqsF d/moved {} && echo found || true", snapshots(&arena));
+    until("the snapshot", || (!arena.output(&find).is_empty()).then_some(()));
+    (arena, job, guest)
+}
+
+/// Returns a shell word for the directory of snapshots.
+fn snapshots(arena: &Arena) -> String {
+    format!(
+        "$(find {} -name outages 2>/dev/null) /dev/null",
+        arena.work().parent().unwrap().display()
+    )
+}
+
+/// Lets the guest read the old contents, and exit.
+fn read_and_exit(arena: &Arena, guest: Pid) {
+    for state in ["reads early", "reads done"] {
+        kill_process(guest, Signal::USR1).unwrap();
+        until_named(arena, state);
+    }
+    kill_process(guest, Signal::USR1).unwrap();
+}
+
+/// Returns the names in the warning of a new job on the node.
+fn named_by_next_job(arena: &Arena) -> Vec<String> {
+    let outcome = arena.run(&arena.afield_script("true"));
+    outcome.expect_exit(0);
+
+    let (message, prefix) = (outcome.message(), format!("{}/", arena.work().display()));
+    let warnings = message
+        .lines()
+        .filter(|line| line.contains("changed during an outage"));
+    let words = warnings.flat_map(|line| line.split([' ', '`']));
+    Vec::from_iter(words.filter_map(|word| Some(word.strip_prefix(&prefix)?.to_owned())))
+}
+
+/// Ends the job at home. It is not reaped yet, since its guest would then count as left behind.
+fn interrupt(job: &Running) {
+    kill_process(Pid::from_raw(job.pid()).unwrap(), Signal::INT).unwrap();
+    until("the job's end", || (!job.is_alive()).then_some(()));
+}
+
+fn stop_agent(arena: &Arena) {
+    arena
+        .run(&arena.afield(&["agent", "stop", "--force"]))
+        .expect_exit(0);
+}
+
+variants! {
+    edits_are_named {
+        after_ctrl_c_and_a_stop_of_the_agent: ends_during_outage(&["--contain"], |arena, job| {
+            interrupt(job);
+            stop_agent(arena);
+        });
+        after_ctrl_c_and_a_job_that_gives_the_session_up: ends_during_outage(&[], |arena, job| {
+            interrupt(job);
+            let next = arena.afield(&["run", "--on=node", "--node-volume=build", "true"]);
+            arena.run(&next).expect_exit(125);
+        });
+        after_a_restart_before_the_outage_is_noticed: ends_during_outage(&["--contain"], |arena, job| {
+            kill_agent(arena, job, true);
+        });
+    }
+}
+
+/// The guest knows nothing of the `end`, and also reads the files that are edited after it.
+fn ends_during_outage(options: &[&str], end: fn(&Arena, &Running)) {
+    let (mut arena, job, guest) = start(options);
+    arena.stop_relay();
+    arena.prepare("echo new > draft; mv draft early");
+    end(&arena, &job);
+    arena.prepare("echo new | tee late unseen; mv d former; mv next d");
+    read_and_exit(&arena, guest);
+
+    let stale = ["d/moved", "early", "late"];
+    let listed = arena.output(r#"afield recover --stale | sed "s|$PWD/||""#);
+    assert_eq!(Vec::from_iter(listed.lines()), stale);
+    arena.start_relay(&[]);
+    assert_eq!(named_by_next_job(&arena), stale);
+
+    // Now that the link is back, edits are safe.
+    arena.prepare("touch early same");
+    stop_agent(&arena);
+    assert_eq!(named_by_next_job(&arena), ["d/moved", "late"]);
+    job.reap();
+    arena.expect_clean();
+}
+
+#[test]
+fn a_session_that_resumes_names_only_what_was_read() {
+    let (mut arena, job, guest) = start(&["--contain"]);
+    arena.stop_relay();
+    arena.prepare("echo new | tee early unread");
+    interrupt(&job);
+    read_and_exit(&arena, guest);
+    arena.start_relay(&[]);
+
+    until_no_snapshot(&arena);
+    arena.prepare("touch same");
+    assert_eq!(named_by_next_job(&arena), ["early"]);
+    job.reap();
+    arena.expect_clean();
+}
+
+#[test]
+fn without_an_outage_nothing_is_named() {
+    let (mut arena, job, _) = start(&["--contain"]);
+    arena.prepare("echo new > early");
+    assert_eq!(named_by_next_job(&arena), [""; 0]);
+    assert_eq!(arena.output("afield recover --stale"), "");
+
+    stop_agent(&arena);
+    job.wait().expect_exit(125);
+    arena.prepare("echo new > late");
+    assert_eq!(named_by_next_job(&arena), [""; 0]);
+    arena.expect_clean();
+}
+
+fn until_no_snapshot(arena: &Arena) {
+    let find = format!("find {} -name '*.files'", snapshots(arena));
+    until("the report", || arena.output(&find).is_empty().then_some(()));
+}
