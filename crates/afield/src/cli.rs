@@ -240,7 +240,7 @@ pub struct Run {
     /// Promise that only this job changes DIR while it runs. It can then create files there much faster, as in
     /// `--own node_modules npm ci`
     #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::DirPath, hide_short_help = true)]
-    pub own: Vec<String>,
+    pub own: Vec<PathBuf>,
     /// Ignore the project's afield.toml
     #[arg(long)]
     pub no_project: bool,

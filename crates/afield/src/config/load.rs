@@ -102,8 +102,6 @@ impl Settings {
         self.spread.set("--spread", options.spread);
         self.portable.set("--portable", options.portable.then_some(true));
         self.fallback.set("--fallback", options.fallback);
-        self.own
-            .set("--own", Some(options.own).filter(|own| !own.is_empty()));
         self.verbose.set("--verbose", options.verbose.then_some(true));
         self.log.set("--log", options.log);
         self.runtime_dir.set("--runtime-dir", options.runtime_dir);

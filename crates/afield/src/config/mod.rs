@@ -134,7 +134,6 @@ pub struct Options {
     pub spread: Option<bool>,
     pub portable: bool,
     pub fallback: Option<bool>,
-    pub own: Vec<String>,
     pub verbose: bool,
     pub idle_seconds_max: Option<u64>,
     pub readers: Option<u64>,

@@ -61,7 +61,6 @@ pub fn options(arguments: &Run, common: Options) -> Options {
         spread: flag(arguments.spread),
         portable: arguments.portable,
         fallback: flag(arguments.fallback),
-        own: arguments.own.clone(),
         verbose: arguments.verbose,
         ..common
     }
@@ -131,7 +130,7 @@ pub fn plan(
         own: if is_native {
             Vec::new()
         } else {
-            own_directories(&settings, &added)?
+            own_directories(&arguments.own, &settings, &added)?
         },
         owns: !arguments.own.is_empty() || !added.own.is_empty(),
         stay: arguments.stay || container.is_some() || !settings.scheduling.compute_at_home.value,
@@ -193,23 +192,25 @@ fn check_combinations(arguments: &Run, settings: &Settings) -> Result<(), Failur
     Err(Failure::internal(why))
 }
 
-fn own_directories(settings: &Settings, added: &Additions) -> Result<Vec<PathBuf>, Failure> {
-    let mut directories = Vec::new();
-    for name in &settings.own.value {
-        match std::path::absolute(name).and_then(|path| future_directory(&path)) {
-            Ok(path) => directories.push(path),
-            // The setting applies in every working directory.
-            Err(_) if !matches!(settings.own.source, Source::Option(_)) => {}
-            Err(error) => {
-                return Err(Failure::internal(format!(
-                    "--own {name}: {error}; name a directory that only this job changes"
-                )));
-            }
-        }
-    }
+/// Returns the directories that are `given`, or else those of the setting, and those of the project.
+fn own_directories(
+    given: &[PathBuf],
+    settings: &Settings,
+    added: &Additions,
+) -> Result<Vec<PathBuf>, Failure> {
+    let resolve = |name: &Path| future_directory(&std::path::absolute(name)?);
+    let checked = given.iter().map(|name| {
+        let remedy = "name a directory that only this job changes";
+        resolve(name)
+            .map_err(|error| Failure::internal(format!("--own {}: {error}; {remedy}", name.display())))
+    });
 
-    directories.extend_from_slice(&added.own);
-    Ok(directories)
+    // The setting applies in every working directory, so its entries need not be directories here.
+    let configured = settings.own.value.iter().filter(|_| given.is_empty());
+    let others = configured
+        .flat_map(|name| resolve(name.as_ref()))
+        .chain(added.own.clone());
+    checked.chain(others.map(Ok)).collect()
 }
 
 /// Returns the canonical path that a directory has, or will have once it is created.
