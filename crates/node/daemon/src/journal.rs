@@ -32,6 +32,9 @@ use tracing::warn;
 /// Maximum wait for a killed process to exit.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// The file that a process locks while it changes the records.
+const LOCK: &str = "lock";
+
 /// Maximum number of bytes read from a crash-recovery file. Such files list the processes to kill after a
 /// crash.
 const ENTRY_BYTES_MAX: u64 = 4096;
@@ -325,7 +328,7 @@ impl SessionJournal {
     /// Kills the per-home server processes left by dead node daemons, and returns their number. Call this at
     /// daemon startup.
     pub fn recover(&self) -> Result<usize, JournalError> {
-        let _turn = self.lock()?;
+        let _turn = lock(&self.directory.join(LOCK))?;
         let mut ended = 0;
         for (path, entry) in self.entries() {
             if entry.daemon.is_alive() {
@@ -352,7 +355,7 @@ impl SessionJournal {
         owner: Owner,
         continues: impl Fn(Process) -> bool,
     ) -> Result<Registration, JournalError> {
-        let _turn = self.lock()?;
+        let _turn = lock(&self.directory.join(LOCK))?;
         self.note_epoch(&owner)?;
         for (path, entry) in self.entries() {
             if entry.owner.is_same_home(&owner)
@@ -380,23 +383,6 @@ impl SessionJournal {
         };
         registration.save()?;
         Ok(registration)
-    }
-
-    fn lock(&self) -> Result<fs::File, JournalError> {
-        let path = self.directory.join("lock");
-        let failed = |source| JournalError::Io {
-            path: path.clone(),
-            source,
-        };
-        let file = fs::File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(&path)
-            .map_err(failed)?;
-        rustix::fs::flock(&file, FlockOperation::LockExclusive).map_err(|errno| failed(errno.into()))?;
-        Ok(file)
     }
 
     /// Returns the crash-recovery records from the current boot and pid namespace. Deletes the files of all
@@ -480,6 +466,8 @@ pub struct Registration {
 impl Registration {
     /// Records the sandbox's init process on disk, so it can be killed after a crash.
     pub fn note_init(&mut self, pid: Pid) -> Result<(), JournalError> {
+        // Another session would remove the temporary file as a leftover.
+        let _turn = lock(&self.path.with_file_name(LOCK))?;
         self.entry.init = Process::of(pid);
         self.save()
     }
@@ -487,6 +475,22 @@ impl Registration {
     fn save(&self) -> Result<(), JournalError> {
         write_atomically(&self.path, &self.entry.write())
     }
+}
+
+fn lock(path: &Path) -> Result<fs::File, JournalError> {
+    let failed = |source| JournalError::Io {
+        path: path.to_owned(),
+        source,
+    };
+    let file = fs::File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(failed)?;
+    rustix::fs::flock(&file, FlockOperation::LockExclusive).map_err(|errno| failed(errno.into()))?;
+    Ok(file)
 }
 
 fn read_short(path: &Path) -> Option<String> {
