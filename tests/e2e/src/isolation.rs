@@ -43,7 +43,7 @@ const PRODUCT_LINK: &str = ".afield-e2e-product";
 /// The file that tells the runner to keep a test's `/tmp`.
 const KEEP_MARK: &str = ".afield-e2e-keep";
 
-/// What the runner holds while a test runs.
+/// The resources that the runner holds while a test runs.
 struct Lease {
     directory: PathBuf,
     slot: File,

@@ -1,4 +1,4 @@
-//! What a job's plan depends on, beside its arguments and the settings.
+//! The inputs of a job's plan other than its arguments and the settings.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -31,7 +31,7 @@ pub struct Plan {
     pub picks_node: bool,
     /// The options for layers, devices and the node's directories, with those of the project.
     pub layers: ViewOptions,
-    /// What those ask for, still without keys, temporary directories and the node's directories.
+    /// The view that those describe, still without keys, temporary directories and the node's directories.
     pub view: View,
     pub needs: Needs,
     pub container: Option<Container>,
@@ -66,7 +66,7 @@ pub fn options(arguments: &Run, common: Options) -> Options {
     }
 }
 
-/// Adds what the user should be notified of to `notices`, even if it fails.
+/// Adds its messages for the user to `notices`, even if it fails.
 pub fn plan(
     arguments: &Run,
     settings: &Settings,

@@ -39,7 +39,7 @@ use crate::config::{Settings, Source, absolute};
 use crate::failure::Failure;
 use crate::project::{Approval, CACHES, Contain, Project, ProjectFile, copy_patterns, tracked};
 
-/// What a project's file adds to a job. Paths are absolute.
+/// The options that a project's file adds to a job. Paths are absolute.
 #[derive(Default)]
 pub struct Additions {
     /// The project's directory, if its file applies.
@@ -51,7 +51,7 @@ pub struct Additions {
     pub container: Option<Container>,
 }
 
-/// What planning has to say to the user.
+/// The messages that planning has for the user.
 #[derive(Default)]
 pub struct Notices {
     /// These are printed in every job.

@@ -58,7 +58,7 @@ pub fn is_node_open(has_volume: bool, arguments: &Run, settings: &Settings) -> R
     })
 }
 
-/// What a job needs of its node, beside the directories that are saved with that node.
+/// The resources that a job needs on its node, apart from the directories that are saved with that node.
 pub struct Needs {
     pub options: ResourceOptions,
     pub is_contained: bool,

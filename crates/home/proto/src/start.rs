@@ -161,7 +161,7 @@ fn replace(
                 is_sandboxed,
             }) => {
                 differences.extend(is_sandboxed.then_some(Difference::AgentSandboxed));
-                // Whoever runs an agent by hand has chosen its limits.
+                // A user who runs an agent by hand has chosen its limits.
                 differences.retain(|difference| !is_foreground || difference.changes_rights());
                 if differences.is_empty() {
                     return connect(runtime, agent_arguments).map(Ok);

@@ -42,7 +42,7 @@ struct State {
     found: Directories,
     /// The last complete report.
     reported: Directories,
-    /// Those that were reported singly since.
+    /// The directories that were reported singly since.
     entered: Directories,
 }
 

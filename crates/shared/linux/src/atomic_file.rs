@@ -88,7 +88,7 @@ pub fn create(path: &Path, contents: &[u8], options: Options) -> io::Result<bool
     }
 }
 
-/// Also closes the file, since nobody could execute it while it is open for writing.
+/// Also closes the file, since no process could execute it while it is open for writing.
 fn write_temporary(
     path: &Path,
     options: Options,

@@ -69,7 +69,7 @@ points! {
     /// The relay has done that, and init has yet to report the job's status.
     InitFinish = "init-finish",
 
-    /// A guest has ended, and home has yet to be told.
+    /// A guest has ended, and home has yet to be notified.
     SessionExit = "session-exit",
     /// That report has arrived. No later frame from the node is handled meanwhile.
     AgentExit = "agent-exit",
@@ -82,7 +82,7 @@ points! {
     AgentMoveCommit = "agent-move-commit",
     /// In a move home, the deputy has executed the program, whose state has yet to be restored.
     AgentMoveRestore = "agent-move-restore",
-    /// The move is committed, and the target has yet to be told to resume the processes.
+    /// The move is committed, and the target has yet to receive the order to resume the processes.
     AgentMoveRun = "agent-move-run",
 
     /// A link has lost its connection, and home is about to make another. Home's grace period cannot end meanwhile.

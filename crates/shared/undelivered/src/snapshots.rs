@@ -1,6 +1,6 @@
 //! The state of the files that a node has cached, kept until the node says which of them its jobs have read during an outage.
 //!
-//! A session that ends first never gets that report, while its jobs may go on and write to the node's disk. Every file that differs
+//! A session that ends first never gets that report, while its jobs may continue and write to the node's disk. Every file that differs
 //! from its snapshot at the next contact with the node therefore counts as a [stale read](crate::stale_reads). A snapshot is locked
 //! while its session has contact, and does not count then.
 

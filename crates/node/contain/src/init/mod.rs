@@ -129,7 +129,7 @@ impl Init {
         crate::spawn(move || work(&init).unwrap_or_else(|error| init.fail(&error)))
     }
 
-    /// Has the session end the job. Until it has told the user why, the members must keep standard error open.
+    /// Asks the session to end the job. Until that has printed the reason, the members must keep standard error open.
     fn fail(&self, error: &io::Error) -> ! {
         // A closed channel means that another process has been killed, which the session explains if necessary.
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};

@@ -40,7 +40,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The pause is also at least this many times as long as an update.
 const PAUSE_RATIO: u32 = 50;
 
-/// What the session's snapshot should be.
+/// The intended contents of the session's snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Wanted {
     #[default]
