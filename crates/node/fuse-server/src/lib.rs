@@ -28,6 +28,7 @@
 //! | a guest closes an unlinked file | its blocks are freed within a few seconds |
 //! | mount ids | `statx` returns home's id for `STATX_MNT_ID`; a bind mount within one file system reports the enclosing mount. `STATX_MNT_ID_UNIQUE` and `fdinfo` return the node's ids. |
 //! | removing or renaming a mount point in a directory without write permission | `EBUSY` (from `unlink`, `EISDIR`) instead of `EACCES` |
+//! | renaming a mount point to or from another bind mount of the same file system | fails with `EBUSY`, `ENOENT` or `EEXIST` instead of `EXDEV` |
 //! | root's `chattr` on an unlinked open file | `EPERM` |
 //! | `STATX_ATTR_*` | not reported; `lsattr` works |
 //! | a `file_setattr` that needs privileges | `EPERM`; `chattr` works |

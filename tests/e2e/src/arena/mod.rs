@@ -560,7 +560,7 @@ impl Arena {
         }
         if !setup.is_empty() {
             let mut first = Job::new(job.timeout.max(Duration::from_secs(60)));
-            first.arguments = vec!["bash".into(), "-euc".into(), setup.into()];
+            first.arguments = vec!["bash".into(), "-euc".into(), with_await(setup.as_ref())];
             first.environment.clone_from(&job.environment);
             self.run(&first).expect_exit(0);
         }

@@ -26,7 +26,7 @@ cases! {
     attaching: Case::program("attaching");
     /// System calls give the same results as natively on each kind of descriptor.
     edges_of_descriptors: Case::program("edges").arguments(&["descriptors"]);
-    edges_of_paths [every_account]: Case::program("edges").arguments(&["paths"]).mask(without_removal_of_proc);
+    edges_of_paths [every_account]: Case::program("edges").arguments(&["paths"]).mask(without_errors_of_mount_points);
     edges_of_processes: Case::program("edges").arguments(&["processes"]);
     /// A guest's `mkdir` of `/dev` or `/proc`, which the node mounts locally, leaves those mounts intact for
     /// later jobs.
@@ -132,16 +132,18 @@ cases! {
         .with_program("children").with_program("signals").with_program("stops").seconds(120);
 }
 
-/// Masks a documented difference: which error wins if a mount point's directory is not writable either.
-fn without_removal_of_proc(output: &[u8]) -> Vec<u8> {
-    let calls = [
-        (r#"rename(path, "directory")"#, "EBUSY"),
-        (r#"rename("directory", path)"#, "EBUSY"),
-        ("rmdir(path)", "EBUSY"),
-        ("unlink(path)", "EISDIR"),
-    ];
-    calls.iter().fold(output.to_vec(), |output, (call, on_node)| {
-        let [from, to] = ["EACCES", on_node].map(|error| format!("/proc {call}: {error}"));
-        mask::replace(&output, from.as_bytes(), to.as_bytes())
-    })
+/// Masks a documented difference: which error wins for a mount point if its directory is not writable either, or is on
+/// another bind mount than the working directory, as the test's own `/tmp` is.
+fn without_errors_of_mount_points(output: &[u8]) -> Vec<u8> {
+    let mask = |line: &str| match line.rsplit_once(": ") {
+        Some((call, "EACCES" | "EBUSY" | "EEXIST" | "ENOENT" | "EXDEV"))
+            if call.starts_with("/ rename") || call.starts_with("/proc rename") =>
+        {
+            format!("{call}: refused\n")
+        }
+        Some((call @ "/proc rmdir(path)", "EACCES")) => format!("{call}: EBUSY\n"),
+        Some((call @ "/proc unlink(path)", "EACCES")) => format!("{call}: EISDIR\n"),
+        _ => format!("{line}\n"),
+    };
+    String::from_iter(String::from_utf8_lossy(output).lines().map(mask)).into_bytes()
 }
