@@ -17,7 +17,7 @@
 //! | `checkpoint` | writing as many bytes to `$TMPDIR` |
 //! | `edit`: change a file and run pytest, 15 ms away | rsync and ssh over an open connection |
 //! | `edit --projects`: the same with real projects, contained and on a terminal | the same, and a native run |
-//! | `laptop` | ssh, with rsync where files have to be copied |
+//! | `laptop` | ssh, with rsync where files have to be copied; for everyday tools, also a native run |
 //! | `layers` | afield without layers |
 //! | `messages` | a ping-pong, and redis |
 //!
@@ -432,6 +432,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
                     | Name::Capacity
                     | Name::Trips
                     | Name::Edit
+                    | Name::Laptop
                     | Name::Messages
                     | Name::Layers
             )
@@ -475,7 +476,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             ([Name::Trips], None) => trips::bench(line, options),
             ([Name::Edit], None) if options.projects.is_some() => edit::bench(line, options),
             ([Name::Edit], None) => trips::edit::bench(line, options),
-            ([Name::Laptop], None) => laptop::bench(options),
+            ([Name::Laptop], None) => laptop::bench(line, options),
             ([Name::Scale], None) => scale::bench(options),
             _ => Err(Failure::Other(format!(
                 "`{}` starts its own nodes and must be run alone",

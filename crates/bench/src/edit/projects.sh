@@ -1,5 +1,6 @@
 # Usage: STEP PROJECT
-# The steps of `afield bench edit --projects` and `laptop`. `fetch` creates ./project, `edit` runs in a copy of it, and the last two print commands.
+# The steps of `afield bench edit --projects` and `laptop`. `fetch` creates ./project, and `edit` runs in a copy of it. `configure` and `tests`
+# print commands. `result` prints what a run has produced, from its files and its $OUTPUT. That must differ for a run that missed the last edit.
 set -eu
 debian() { sh -c "$FETCH_SOURCE" sh "$1" && mv "$1" project; }
 pypi() {
@@ -19,6 +20,17 @@ node_project() {
     cd project
     echo '{"dependencies": {"express": "4.21.2", "mocha": "10.8.2"}}' > package.json
 }
+missing() { echo "$1 is not installed, or not in PATH" >&2 && exit 1; }
+need() { for tool; do command -v "$tool" > /dev/null || missing "$tool"; done; }
+need_python() { python3 -c 'import ensurepip, tomllib' 2> /dev/null || missing 'Python 3.11 or later with venv'; }
+# Tools stay outside the project, so that rsync does not have to compare their files.
+link_tools() { rm -rf "$TOOLS" && mkdir "$TOOLS" && ln -s "$TOOLS" project/.tools; }
+python_tools() { link_tools && python3 -m venv "$TOOLS" && "$TOOLS/bin/pip" install --no-deps "$@"; }
+# Appends $1 to the edited file, with the new line's number for each @.
+append() { echo "$1" | sed "s/@/$(($(wc -l < "$edited") + 1))/g" >> "$edited"; }
+# These two consider only what has been written since the edit.
+is_new() { find "$1" -cnewer "$edited" | grep .; }
+new_files() { find "$1" -type f -cnewer "$edited" -exec cksum {} + | sort -k 3 | grep .; }
 # A new first line changes the line numbers, so that Go cannot reuse the tests' results.
 edit() { sed -i "1i $comment" "$edited"; }
 configure=true comment='/* edited */'
@@ -82,11 +94,66 @@ uv)
         uv sync --cache-dir .store
         edit
     } ;;
+
+# The command of an everyday tool takes the place of the tests too.
+untar)
+    probe='need tar gzip' edited=README.md tests='sh -c "rm -rf libffi && tar xzf libffi.tar.gz"'
+    fetch() { need cargo && crate libffi-sys 2.3.0 && cd project && tar czf libffi.tar.gz libffi && rm -r libffi; }
+    result() { new_files libffi; } ;;
+tsc)
+    probe='need node' edited=src/immer.ts tests='sh -c "rm -rf dist && .tools/node_modules/.bin/tsc"'
+    fetch() {
+        need npm
+        tar xf "$(npm pack --silent immer@10.1.1)"
+        mkdir project
+        mv package/src package/package.json project
+        # The published package has its sources, but neither their configuration nor Node's types.
+        echo 'declare const process: { env: Record<string, string> }' > project/src/process.d.ts
+        echo '{"compilerOptions": {"outDir": "dist", "declaration": true, "strict": true, "target": "es2020",
+            "module": "commonjs", "lib": ["es2020"], "types": []}}' > project/tsconfig.json
+        link_tools
+        npm install --ignore-scripts --no-audit --prefix "$TOOLS" typescript@5.9.3
+    }
+    edit() { append 'export const edit@ = @'; }
+    result() { new_files dist; } ;;
+configure)
+    probe='need cc c++ make' edited=README.md tests='sh ./configure --disable-builddir --disable-docs'
+    fetch() { need cargo && crate libffi-sys 2.3.0 && mv project crate && mv crate/libffi project; }
+    # The headers are replaced only if they change, and the makefiles contain the checkout's path.
+    result() { is_new config.status && is_new Makefile && cksum fficonfig.h include/ffi.h; } ;;
+mypy)
+    probe=need_python edited=src/itsdangerous/signer.py tests='.tools/bin/mypy --no-warn-unused-ignores'
+    fetch() {
+        pypi itsdangerous 2.2.0
+        # This mypy no longer supports the version that the project names.
+        sed -i '/^python_version/d' project/pyproject.toml
+        python_tools mypy==2.5.0 ast_serialize==0.13.1 librt==0.17.0 mypy_extensions==1.2.0 pathspec==1.1.1 typing_extensions==4.16.0
+    }
+    edit() { append 't.reveal_type(@)'; }
+    result() { printf %s "$OUTPUT" | grep -o 'Literal\[[0-9]*\]'; } ;;
+rebuild)
+    probe='need cargo cc' edited=src/lib.rs tests='cargo test --lib'
+    fetch() { crate strsim 0.11.1; }
+    edit() { append '#[test] fn edit_@() {}'; }
+    result() { printf %s "$OUTPUT" | grep -o 'edit_[0-9]*\|[0-9]* passed' | sort | grep .; } ;;
+django)
+    probe=need_python edited=website/urls.py comment='# edited' tests='sh -c "rm -f db.sqlite3 && .tools/bin/python manage.py migrate"'
+    fetch() {
+        mkdir project
+        printf '%s\n' django==5.2.20 asgiref==3.14.0 sqlparse==0.6.1 > project/requirements.txt
+        python_tools -r project/requirements.txt
+        "$TOOLS/bin/django-admin" startproject website project
+    }
+    result() {
+        is_new db.sqlite3
+        .tools/bin/python -c 'import sqlite3, sys; print(*(row for query in sys.argv[1:] for row in sqlite3.connect("db.sqlite3").execute(query)), sep="\n")' \
+            'pragma integrity_check' 'select name from sqlite_master order by 1' 'select app, name from django_migrations order by 1, 2'
+    } ;;
 esac
 
 case $1 in
 probe) eval "$probe" ;;
-fetch | edit) "$1" ;;
+fetch | edit | result) "$1" ;;
 configure) echo "$configure" ;;
 tests) echo "$tests" ;;
 esac

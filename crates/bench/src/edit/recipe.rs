@@ -31,6 +31,15 @@ impl Recipe {
         is_installed
     }
 
+    /// Fails with the name of a tool that the project needs and that is missing.
+    pub fn require(&self) -> io::Result<()> {
+        let probe = self.step("probe").current_dir("/").output()?;
+        match probe.status.success() {
+            true => Ok(()),
+            false => Err(io::Error::other(String::from_utf8_lossy(&probe.stderr).trim())),
+        }
+    }
+
     /// Returns the project's sources, which are downloaded once.
     pub fn source(&self) -> io::Result<PathBuf> {
         let source = cache()?.join(format!("edit-{}", self.0));
@@ -40,6 +49,7 @@ impl Recipe {
             run(
                 self.step("fetch")
                     .env("FETCH_SOURCE", FETCH_SOURCE)
+                    .env("TOOLS", cache()?.join(format!("tools-{}", self.0)))
                     .current_dir(&draft),
                 None,
             )?;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::setup::{Laptop, Tool};
 use crate::Failure;
 use crate::edit::recipe::{Recipe, remote_command, variables};
-use crate::testbed::{run, run_on_terminal};
+use crate::testbed::{record_on_terminal, run};
 
 /// The [shared connection](super::setup::SHARED), as seen from a checkout.
 const SHARED: &str = "-oControlPath=../../master";
@@ -21,6 +21,10 @@ const SHARED: &str = "-oControlPath=../../master";
 /// Commits everything in the current directory.
 pub const COMMIT: &str =
     "git add -Af && git -c gc.auto=0 -c user.name=bench -c user.email=bench@example.invalid commit -qm bench";
+
+/// Approves the proposed `afield.toml`. If `afield init` recognizes no project, this follows its advice.
+const APPROVE: &str = r#""$AFIELD" init --approve ||
+    { [ ! -e afield.toml ] && echo 'contain = "project"' > afield.toml && "$AFIELD" init --approve; }"#;
 
 /// The cost of one command.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +62,13 @@ impl<'a> Checkout<'a> {
         checkout.approve().map(|()| checkout)
     }
 
+    /// Like [`of`](Self::of), in a new git repository.
+    pub fn committed(laptop: &'a Laptop, tool: Tool, recipe: &Recipe) -> Result<Self, Failure> {
+        let checkout = Self::of(laptop, tool, recipe)?;
+        checkout.at_home(&format!("git init -q && {COMMIT}"))?;
+        Ok(checkout)
+    }
+
     /// Adds a git worktree of this checkout's last commit.
     pub fn add_worktree(&self) -> Result<Self, Failure> {
         let worktree = Self::empty(self.laptop, self.tool)?;
@@ -69,7 +80,7 @@ impl<'a> Checkout<'a> {
     /// Approves the `afield.toml`, which is the proposed one unless there is one already.
     pub fn approve(&self) -> Result<(), Failure> {
         match self.tool {
-            Tool::Afield => self.at_home("\"$AFIELD\" init --approve"),
+            Tool::Afield => self.at_home(APPROVE),
             Tool::Ssh => Ok(()),
         }
     }
@@ -87,15 +98,18 @@ impl<'a> Checkout<'a> {
 
     /// Runs a simple shell command on the node, on a terminal. `options` are for `afield run`.
     pub fn on_node(&self, options: &str, words: &str) -> Result<Cost, Failure> {
+        self.record_on_node(options, words).map(|(cost, _)| cost)
+    }
+
+    /// Like [`on_node`](Self::on_node), but also returns the output.
+    pub fn record_on_node(&self, options: &str, words: &str) -> Result<(Cost, String), Failure> {
         let top = self.laptop.testbed.cluster.directory();
         let script = match self.tool {
             Tool::Afield => {
                 format!("echo $$ > ../../pid && exec setsid -c \"$AFIELD\" run --on box {options} {words}")
             }
             Tool::Ssh => {
-                let copy = top
-                    .join("copy")
-                    .join(self.directory.file_name().unwrap_or_default());
+                let copy = self.job_directory();
                 let remote = remote_command(&copy, &self.variables(), words);
                 format!(
                     "rsync -a --exclude .git -e 'ssh {SHARED}' ./ box:{} && exec setsid -c ssh {SHARED} -t box {}",
@@ -106,8 +120,8 @@ impl<'a> Checkout<'a> {
         };
 
         let mut command = self.shell(&script)?;
-        let measured = (self.laptop.testbed).account(|| run_on_terminal(&mut command, self.laptop.user()));
-        let (seconds, usage) =
+        let measured = (self.laptop.testbed).account(|| record_on_terminal(&mut command, self.laptop.user()));
+        let ((seconds, output), usage) =
             measured.map_err(|error| Failure::Other(format!("{:?} run of `{words}`: {error}", self.tool)))?;
 
         let waits = match self.tool {
@@ -117,11 +131,29 @@ impl<'a> Checkout<'a> {
             }
             Tool::Ssh => 0,
         };
-        Ok(Cost {
+        let cost = Cost {
             milliseconds: seconds * 1e3,
             kilobytes_to_node: usage.bytes_to_nodes as f64 / 1e3,
             waits: waits as f64,
-        })
+        };
+        Ok((cost, output))
+    }
+
+    /// Runs a simple shell command at home, on a terminal. Returns its time in milliseconds, and its output.
+    pub fn record_natively(&self, words: &str) -> Result<(f64, String), Failure> {
+        let mut command = self.shell(&format!("exec setsid -c {words}"))?;
+        let (seconds, output) = record_on_terminal(&mut command, self.laptop.user())
+            .map_err(|error| Failure::Other(format!("native run of `{words}`: {error}")))?;
+        Ok((seconds * 1e3, output))
+    }
+
+    /// Returns the directory in which a command on the node runs: rsync's copy, or the checkout itself.
+    pub fn job_directory(&self) -> PathBuf {
+        let name = self.directory.file_name().unwrap_or_default();
+        match self.tool {
+            Tool::Afield => self.directory.clone(),
+            Tool::Ssh => self.laptop.testbed.cluster.directory().join("copy").join(name),
+        }
     }
 
     /// Returns the CPU time that the running agent has used so far.

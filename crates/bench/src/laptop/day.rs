@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use afield_text::shell_word;
 
 use super::Figure;
-use super::checkout::{COMMIT, Checkout, Cost};
+use super::checkout::{Checkout, Cost};
 use super::setup::{Laptop, Network, Tool};
 use crate::cluster::output_of;
 use crate::edit::recipe::Recipe;
@@ -31,11 +31,7 @@ pub struct Day<'a> {
 
 impl<'a> Day<'a> {
     pub fn new(laptop: &'a Laptop, recipe: Recipe) -> Result<Self, Failure> {
-        let create = |tool| {
-            let checkout = Checkout::of(laptop, tool, &recipe)?;
-            checkout.at_home(&format!("git init -q && {COMMIT}"))?;
-            Ok::<_, Failure>(checkout)
-        };
+        let create = |tool| Checkout::committed(laptop, tool, &recipe);
         Ok(Self {
             checkouts: [create(Tool::Ssh)?, create(Tool::Afield)?],
             laptop,

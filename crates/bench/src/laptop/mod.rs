@@ -3,6 +3,7 @@
 mod big_data;
 mod checkout;
 mod day;
+mod everyday;
 mod responsiveness;
 mod setup;
 mod shell;
@@ -18,13 +19,15 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use self::day::Day;
+use self::everyday::Everyday;
 use self::setup::{Laptop, Network};
 use self::trees::Installer;
 use crate::edit::Kind;
+use crate::edit::recipe::Recipe;
 use crate::figure::{median, range};
 use crate::spread::name;
 use crate::testbed::User;
-use crate::{Bench, Failure, repeat, sys};
+use crate::{Bench, Failure, LinkProfile, repeat, sys};
 
 /// The default projects.
 const PROJECTS: [Kind; 2] = [Kind::Dotenv, Kind::Strsim];
@@ -41,6 +44,14 @@ pub struct LaptopOptions {
     /// For `laptop`: the length of the row `break`
     #[arg(long, hide_short_help = true, default_value_t = 1200, value_name = "N")]
     break_seconds: u32,
+    /// For `laptop`'s rows `untar` to `django`: further options of `afield run`, such as '--own .'
+    #[arg(
+        long,
+        hide_short_help = true,
+        value_name = "WORDS",
+        allow_hyphen_values = true
+    )]
+    job_options: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
@@ -92,9 +103,29 @@ enum Row {
     Uv,
     /// The waits and the agent's CPU time for `git status` of 2,000 and 20,000 files, cold and after a checkout
     Status,
+    /// Removing libffi's sources and unpacking them in a checkout, against a native run and against rsync and ssh
+    Untar,
+    /// The same for `rm -rf dist; tsc` in Immer
+    Tsc,
+    /// The same for libffi's `./configure`
+    Configure,
+    /// The same for mypy in ItsDangerous, after an edit
+    Mypy,
+    /// The same for `cargo test` in strsim, after an edit
+    Rebuild,
+    /// The same for Django's `migrate`, into a new SQLite database
+    Django,
 }
 
 impl Row {
+    /// Returns whether the row measures an [everyday tool](everyday).
+    fn is_everyday(self) -> bool {
+        matches!(
+            self,
+            Self::Untar | Self::Tsc | Self::Configure | Self::Mypy | Self::Rebuild | Self::Django
+        )
+    }
+
     /// Returns whether the row is measured for each project.
     fn has_project(self) -> bool {
         matches!(
@@ -112,15 +143,15 @@ struct Figure {
     afield: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     ssh: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    native: Option<f64>,
 }
 
 impl Figure {
     fn new(what: impl Into<String>, unit: &'static str, [afield, ssh]: [f64; 2]) -> Self {
         Self {
-            what: what.into(),
-            unit,
-            afield,
             ssh: Some(ssh),
+            ..Self::alone(what, unit, afield)
         }
     }
 
@@ -131,6 +162,7 @@ impl Figure {
             unit,
             afield,
             ssh: None,
+            native: None,
         }
     }
 }
@@ -184,6 +216,9 @@ fn measure(
         Row::Pnpm => trees::install(laptop, Installer::Pnpm),
         Row::Uv => trees::install(laptop, Installer::Uv),
         Row::Status => trees::status(laptop),
+        Row::Untar | Row::Tsc | Row::Configure | Row::Mypy | Row::Rebuild | Row::Django => {
+            Err(Failure::workload_command("this row needs its checkouts"))
+        }
     }
 }
 
@@ -202,25 +237,37 @@ impl Table<'_> {
             Err(error) => return self.fail(&name(row), error),
         };
 
-        for (index, Figure { what, unit, ssh, .. }) in runs[0].iter().enumerate() {
+        for (
+            index,
+            Figure {
+                what,
+                unit,
+                ssh,
+                native,
+                ..
+            },
+        ) in runs[0].iter().enumerate()
+        {
             let all = || runs.iter().filter_map(|run| run.get(index));
             let afield = Vec::from_iter(all().map(|figure| figure.afield));
             let ssh = ssh.map(|_| Vec::from_iter(all().filter_map(|figure| figure.ssh)));
             let (afield_range, ssh_range) = (range(&afield), ssh.as_deref().map(range));
             let (afield, ssh) = (median(afield), ssh.map(median));
+            let native = native.map(|_| median(all().filter_map(|figure| figure.native).collect()));
 
             let show =
                 |value: Option<f64>, digits| value.map_or("-".into(), |value| format!("{value:.digits$}"));
             self.options.print_row(&format!(
-                "{:<9}{what:<39} {afield:>9.1} {:>9} {:>7}  {unit}",
+                "{:<10}{what:<39} {afield:>9.1} {:>9} {:>7} {:>9}  {unit}",
                 name(row),
                 show(ssh, 1_usize),
                 show(ssh.filter(|ssh| *ssh > 0.0).map(|ssh| afield / ssh), 2),
+                show(native, 1),
             ))?;
             if runs.len() > 1 {
                 let show = |(least, most): (f64, f64)| format!("{least:.1} to {most:.1}");
                 let of_ssh = ssh_range.map_or(String::new(), |range| format!(", ssh {}", show(range)));
-                let text = format!("{:<9}  range: afield {}{of_ssh}", "", show(afield_range));
+                let text = format!("{:<10}  range: afield {}{of_ssh}", "", show(afield_range));
                 self.options.print_row(&text)?;
             }
 
@@ -229,6 +276,7 @@ impl Table<'_> {
                 unit,
                 afield,
                 ssh,
+                native,
             };
             self.lines.push(Line {
                 row,
@@ -251,9 +299,7 @@ impl Table<'_> {
 }
 
 /// Measures the selected rows, and prints a table or JSON.
-pub fn bench(options: &Bench) -> Result<(), Failure> {
-    let user = options.capacity.user.as_deref().map_or(Ok(None), User::named)?;
-    let laptop = Laptop::start(options.laptop.percent, options.capacity.contain, user)?;
+pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> {
     let rows = match &options.laptop.rows[..] {
         [] => Vec::from_iter(
             Row::value_variants()
@@ -263,6 +309,14 @@ pub fn bench(options: &Bench) -> Result<(), Failure> {
         ),
         named => named.to_vec(),
     };
+    let (everyday, rows): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| row.is_everyday());
+    let job_options = options.laptop.job_options.as_deref();
+    if !rows.is_empty() && (line.is_some() || job_options.is_some()) {
+        return Err(Failure::workload_command(
+            "in `laptop`, --delay and --job-options apply only to --rows untar,tsc,configure,mypy,rebuild,django",
+        ));
+    }
+
     let (of_projects, others): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| row.has_project());
     let projects = match options.projects.as_deref() {
         _ if of_projects.is_empty() => &[],
@@ -270,7 +324,13 @@ pub fn bench(options: &Bench) -> Result<(), Failure> {
         Some([]) => Kind::value_variants(),
         Some(named) => named,
     };
-    options.print_row(&format!("{:<48} {:>9} {:>9} {:>7}", "", "afield", "ssh", "ratio"))?;
+
+    let user = options.capacity.user.as_deref().map_or(Ok(None), User::named)?;
+    let laptop = Laptop::start(options.laptop.percent, options.capacity.contain, user)?;
+    options.print_row(&format!(
+        "{:<49} {:>9} {:>9} {:>7} {:>9}",
+        "", "afield", "ssh", "ratio", "native"
+    ))?;
 
     let mut table = Table {
         options,
@@ -297,6 +357,17 @@ pub fn bench(options: &Bench) -> Result<(), Failure> {
             table.add(row, || {
                 measure(&laptop, row, Some(&mut day.borrow_mut()), &options.laptop)
             })?;
+        }
+    }
+
+    for row in everyday {
+        let recipe = Recipe(name(row));
+        if options.laptop.rows.is_empty() && !laptop.as_user(|| Ok(recipe.probe()))? {
+            continue;
+        }
+        match Everyday::prepare(&laptop, recipe, job_options.unwrap_or_default(), line) {
+            Ok(project) => table.add(row, || project.measure())?,
+            Err(error) => table.fail(&name(row), error)?,
         }
     }
 

@@ -54,11 +54,16 @@ pub fn wait_until(what: &str, mut is_done: impl FnMut() -> io::Result<bool>) -> 
 /// error includes its last lines of output; otherwise the output is discarded.
 pub fn run(command: &mut Command, limit: Option<Duration>) -> io::Result<f64> {
     let (reader, writer) = io::pipe()?;
-    run_with_output(command, limit, [reader.into(), writer.into()])
+    run_with_output(command, limit, [reader.into(), writer.into()]).map(|(seconds, _)| seconds)
 }
 
 /// Like [`run`], with a new terminal of `user` as the standard streams. The command must itself make it its controlling terminal.
 pub fn run_on_terminal(command: &mut Command, user: Option<User>) -> io::Result<f64> {
+    record_on_terminal(command, user).map(|(seconds, _)| seconds)
+}
+
+/// Like [`run_on_terminal`], but also returns the output.
+pub fn record_on_terminal(command: &mut Command, user: Option<User>) -> io::Result<(f64, String)> {
     let [terminal, peer] = User::act(user, open_terminal)?;
     run_with_output(command.stdin(peer.try_clone()?), None, [terminal, peer])
 }
@@ -86,7 +91,7 @@ fn run_with_output(
     command: &mut Command,
     limit: Option<Duration>,
     [reader, writer]: [OwnedFd; 2],
-) -> io::Result<f64> {
+) -> io::Result<(f64, String)> {
     let (mut reader, mut output) = (File::from(reader), Vec::new());
     fcntl_setfl(&reader, OFlags::NONBLOCK)?;
     let name = command.get_program().display().to_string();
@@ -114,7 +119,12 @@ fn run_with_output(
         // This ends with `WouldBlock`, because `command` still holds the other end.
         let _ = reader.read_to_end(&mut output);
         match status {
-            Some(status) if status.success() => return Ok(start.elapsed().as_secs_f64()),
+            Some(status) if status.success() => {
+                return Ok((
+                    start.elapsed().as_secs_f64(),
+                    String::from_utf8_lossy(&output).into(),
+                ));
+            }
             Some(status) => break format!("{name} ended with {status}"),
             None => {}
         }

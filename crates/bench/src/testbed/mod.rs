@@ -24,7 +24,7 @@ use crate::cluster::Cluster;
 use crate::{Failure, LinkProfile, own_program};
 pub use accounts::{Accounts, User};
 use cgroup::Cgroup;
-pub use jobs::{Jobs, open_terminal, run, run_on_terminal, wait_until};
+pub use jobs::{Jobs, open_terminal, record_on_terminal, run, run_on_terminal, wait_until};
 pub use wire::Conditions;
 use wire::Wire;
 

@@ -182,6 +182,84 @@ END
     assert!(commands.contains("init\nkey\nnode\nrun\n"), "{commands}");
 }
 
+/// A small archive stands in for the download. The measured program records its commands, and can replace the later jobs.
+#[test]
+#[ignore = "long run"]
+fn everyday_tools_on_the_laptop() {
+    require(&[
+        "ip",
+        "ssh",
+        "ssh-keygen",
+        "sshd",
+        "bash",
+        "rsync",
+        "git",
+        "tar",
+        "gzip",
+    ]);
+    let arena = Arena::new(Mode::EMBEDDED_ROOT);
+    arena.prepare(
+        r#"cat > measured <<'END'
+#!/bin/sh
+echo "$*" >> "$0.log"
+case $* in *'tar xzf'*)
+    cp afield.toml "$0.toml"
+    [ ! -e "$0.instead" ] || mkdir "$0.once" || exec "$0.real" run --on box sh -c "$(cat "$0.instead")"
+esac
+exec "$0.real" "$@"
+END
+        chmod +x measured; mkdir -p afield/bench/edit-untar/libffi; cd afield/bench/edit-untar
+        echo > README.md; echo a > libffi/a; echo b > libffi/b; tar czf libffi.tar.gz libffi; rm -r libffi"#,
+    );
+    std::os::unix::fs::symlink(arena.bin().join("afield"), arena.work().join("measured.real"))
+        .expect("a link");
+    let bench = |words: &str, status| {
+        let mut job = arena.bash(&format!(
+            "PATH=$PWD/bin:$PATH XDG_CACHE_HOME=$PWD ./measured.real bench laptop --json --delay=2 --program=measured {words}"
+        ));
+        job.timeout = Duration::from_secs(300);
+        let outcome = arena.run(&job);
+        outcome.expect_exit(status);
+        (
+            String::from_utf8_lossy(&outcome.stderr).into_owned(),
+            outcome.stdout,
+        )
+    };
+
+    // A row whose tool is missing fails by itself.
+    arena.prepare("mkdir bin; ln -s /bin/false bin/python3");
+    let (messages, output) = bench("--rows=mypy,untar --job-options '--own .'", 125);
+    assert!(messages.contains("mypy: Python 3.11 or later"), "{messages}");
+    assert!(messages.contains("1 of the rows failed"), "{messages}");
+
+    let figures: Vec<Value> = serde_json::from_slice(&output).expect("JSON");
+    let units = Vec::from_iter(figures.iter().map(|figure| figure["unit"].clone()));
+    assert_eq!(units, ["ms", "waits"]);
+    for contender in ["native", "ssh", "afield"] {
+        assert!(figures[0][contender].is_f64(), "{figures:#?}");
+    }
+    let commands = arena.output("cat measured.log");
+    assert!(commands.contains("--own . -- sh -c rm -rf libffi"), "{commands}");
+    assert_eq!(arena.output("cat measured.toml").trim(), "contain = \"project\"");
+
+    for (instead, message) in [
+        ("true", "afield has a missing or outdated result"),
+        (
+            "tar xzf libffi.tar.gz; echo c > libffi/b",
+            "afield has a wrong result",
+        ),
+    ] {
+        arena.prepare(&format!(
+            "rm -rf measured.once; echo '{instead}' > measured.instead"
+        ));
+        let (messages, _) = bench("--rows=untar", 125);
+        assert!(messages.contains(message), "{messages}");
+    }
+
+    let (messages, _) = bench("--rows=untar,idle", 125);
+    assert!(messages.contains("apply only to --rows untar"), "{messages}");
+}
+
 /// The benchmark waits for a workload that is stopped, and gets its signal repeatedly.
 #[test]
 fn a_signal_leaves_no_processes_or_files() {
