@@ -51,6 +51,8 @@ pub struct Plan {
     pub allows_lost_workers: bool,
     pub reports: ReportOptions,
     pub is_shell: bool,
+    /// The notice for a job whose node is down.
+    pub absence: Option<String>,
 }
 
 /// Adds the `arguments` that override settings to the `common` options.
@@ -75,14 +77,6 @@ pub fn plan(
 ) -> Result<Plan, Failure> {
     let falls_back = facts.absence.is_some() && settings.scheduling.compute_at_home.value;
     let added = project::additions(arguments, settings, facts, falls_back, notices)?;
-    match &facts.absence {
-        // The job's own start then says what is wrong with the node.
-        Some(_) if !falls_back => {
-            notices.warn("not running at home, because `scheduling.compute_at_home` is false")
-        }
-        Some(text) if !arguments.reports.quiet => notices.warn(text),
-        _ => {}
-    }
 
     let mut layers = arguments.view.clone();
     layers.private_tmp |= added.private_tmp;
@@ -119,8 +113,8 @@ pub fn plan(
         return Err(Failure::internal(CONFINED_CHECKPOINT));
     }
 
-    let is_native =
-        settings.spread.value || settings.on.value == "home" && !has_layers && container.is_none();
+    let needs_node = has_layers || !needs.on_node(&[])?.is_empty();
+    let is_native = settings.spread.value || settings.on.value == "home" && !needs_node;
     let chooses_later =
         settings.spread.value || queue.is_some() && !has_checkpoints || !view.devices.is_empty();
     Ok(Plan {
@@ -141,6 +135,13 @@ pub fn plan(
         allows_lost_workers: arguments.allow_lost_workers,
         reports: arguments.reports.clone(),
         is_shell: arguments.is_shell,
+        absence: match &facts.absence {
+            // The job's own start then says what is wrong with the node.
+            Some(_) if !falls_back => {
+                Some("not running at home, because `scheduling.compute_at_home` is false".into())
+            }
+            text => text.clone().filter(|_| !arguments.reports.quiet),
+        },
         project: added.root,
         copies: added.copies,
         settings,

@@ -61,10 +61,6 @@ pub struct Notices {
 }
 
 impl Notices {
-    pub fn warn(&mut self, text: impl Display) {
-        self.warnings.push(text.to_string());
-    }
-
     /// Prints the warnings, and the new notes about `project`, if that is given.
     pub fn print(self, project: Option<&Found>, settings: &Settings) {
         self.warnings.iter().for_each(print_notice);
@@ -116,7 +112,7 @@ pub fn additions(
         }
     };
     // Even a quiet job says why it may see other files than the user expects.
-    notices.warn(format!("{}: {why_ignored}", file.name()));
+    notices.warnings.push(format!("{}: {why_ignored}", file.name()));
     Ok(Additions::default())
 }
 

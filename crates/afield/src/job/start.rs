@@ -28,6 +28,7 @@ const NODE_VARIABLE: &str = "AFIELD_NODE";
 
 /// Returns only if the job fails to start.
 pub fn start(plan: &Plan) -> Result<u8, Failure> {
+    plan.absence.iter().for_each(print_notice);
     if let Some(root) = plan.project.as_ref().filter(|_| plan.container.is_some())
         && let Some(text) = gradle::warning(&plan.command, root, &NoticeHistory::new(&plan.settings.state))
     {

@@ -73,7 +73,11 @@ fn describe(plan: &Plan) -> String {
             .map(|it| format!("volume {}", it.display())),
     );
     words.extend(plan.own.iter().map(|it| format!("own {}", it.display())));
-    words.join(", ")
+    plan.absence
+        .iter()
+        .map(|text| format!("{text} | "))
+        .collect::<String>()
+        + &words.join(", ")
 }
 
 /// `…` in an expected text stands for anything.
@@ -102,8 +106,9 @@ fn arguments_settings_and_the_project_make_one_plan() {
         ("--on big --fallback down AFIELD_SCHEDULING_COMPUTE_AT_HOME=no", "not running at home… | on big, shared…"),
         ("--on big --fallback --contain", "a job with …--contain runs once, on one node: remove --fallback"),
         ("--on any --no-project --node-volume @/out", "…: each node has its own files, so name one node with `--on`"),
-        ("--publish 80", "--publish and --home-port need --contain…"),
         ("--own @/config.toml", "--own @/config.toml: not a directory; …"),
+        ("--on home --own @/lib --node-volume @/out", "on home, volume @/out, own @/lib"),
+        ("--on big --fallback down --publish 80", "--publish and --home-port need --contain: without it, a job already shares localhost with this machine"),
         ("--jobs 4", "--jobs sets the CPU count of a spread job…"),
         ("--audit @/log --scratch=@", "on embedded"),
         ("--checkpoint-every 1m --private-tmp", CONFINED_CHECKPOINT),
