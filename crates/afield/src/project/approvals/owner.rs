@@ -11,6 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use afield_link::secure::files::FileError;
 
+use crate::project::NAME;
 use crate::project::worktree::Checkout;
 
 /// The entries that make their directory the top of a checkout.
@@ -119,8 +120,13 @@ impl Owners {
                     && place.eq(own)
                     && self.repositories.iter().any(|it| identity.is_at(it))
             }
-            // `git init` does not make it another project.
-            Owner::Directory(identity) => identity.is_at(root),
+            // `git init` does not make it another project, but a clone into it does, whose file is younger than its marker.
+            Owner::Directory(identity) => {
+                let birth = |path: &Path| Identity::of(path).ok().map(|found| found.birth_ns);
+                let file = birth(&root.join(NAME));
+                identity.is_at(root)
+                    && !markers(root).any(|it| birth(&it).is_some_and(|time| Some(time) < file))
+            }
             // A switch of branches may have made the directory again, but not the checkout's marker.
             Owner::BornBy(time) => {
                 let markers = root.ancestors().nth(self.levels).into_iter().flat_map(markers);
