@@ -71,7 +71,8 @@ pub fn parent(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
 
 /// Returns a path that leads to an open file, whatever happens to its name.
 pub fn pinned(file: &impl AsRawFd) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+    // The agent's threads do not share the descriptors of its first one.
+    format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// Opens a regular file for reading. Opening a device or a FIFO would have effects.

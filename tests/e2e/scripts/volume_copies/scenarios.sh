@@ -118,6 +118,16 @@ results() {
     refuses 'hidden by a volume' run v/app
 }
 
+# The agent has its own umask and descriptors.
+as_the_job_would() {
+    approve '"v"'
+    (umask 002; in_volume 'mkdir inner; echo 1 > inner/a.csv')
+    expect "$(stat -c %a v/inner v/inner/a.csv | xargs)" '775 664'
+
+    echo same > v/b.csv
+    silent in_volume 'echo same > b.csv'
+}
+
 ignored() {
     git init -q
     approve '"v/**/*.h"'

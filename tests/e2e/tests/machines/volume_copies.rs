@@ -45,6 +45,11 @@ fn a_result_is_current_or_the_job_says_why_not() {
 }
 
 #[test]
+fn copies_get_the_jobs_umask_and_an_equal_file_is_not_outdated() {
+    scenario(&["as_the_job_would"]);
+}
+
+#[test]
 fn git_does_not_show_copies_from_a_directory_that_ignores_itself() {
     require(&["git"]);
     scenario(&["ignored"]);

@@ -14,7 +14,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use afield_link::copies::{Listing, Selection};
 use afield_patterns::IGNORE_FILE;
@@ -24,7 +23,7 @@ use rustix::fs::{AtFlags, unlinkat};
 use super::changes::Changes;
 use super::kinds::{is_build_output, is_for_editor};
 use super::listing::{Checked, Entries};
-use super::record::{Copies, Locked, OLDEST, Time, Version};
+use super::record::{Copies, Locked, OLDEST, Time, Version, now};
 use super::stage::{Skipped, Stage, leave_out};
 use super::{Cause, CopyError, Destination, Source, at, existing, place};
 use crate::no_follow;
@@ -231,9 +230,9 @@ impl<'a> Update<'a> {
             now(),
         );
         stage.set_times(|member| match copies.get(member) {
-            Some(copy) if !is_new(member) => copy.modified,
-            _ if is_for_editor(member) => old,
-            _ => now,
+            Some(copy) if !is_new(member) => Some(copy.modified),
+            _ if is_for_editor(member) => Some(old),
+            _ => Some(now),
         })?;
 
         // A version with a new mode has the size and time of the former one, so it is recorded only once it is in place.
@@ -308,11 +307,6 @@ fn vanished(volume: &Path, node: &str, members: &[PathBuf]) -> String {
         "volume {} on {node} no longer has {names}; what was copied home stays there until you remove it",
         shell_word(volume)
     ))
-}
-
-fn now() -> Time {
-    let time = UNIX_EPOCH.elapsed().unwrap_or_default();
-    (time.as_secs() as i64, time.subsec_nanos().into())
 }
 
 fn set_time(path: &Path, time: Time) -> Result<(), CopyError> {

@@ -128,18 +128,32 @@ impl Comparison<'_> {
             true => self.obstacles.journals(name),
             false => Vec::new(),
         };
-        journals.retain(|journal| !is_listed(journal) && self.changes.copies.contains_key(journal));
+        // A file that may be no journal stays, and so stops the copy.
+        journals.retain(|journal| {
+            !is_listed(journal)
+                && self.changes.copies.contains_key(journal)
+                && self.obstacles.is_journal(journal) == Some(true)
+        });
+
+        // Version 1 of the record dated results in 1970, so make at home may have missed this one.
+        let mut copies = family.iter().filter_map(|entry| self.copy_of(entry));
+        let needs_date =
+            is_same && copies.any(|copy| copy.source_modified.is_none() && copy.digest.is_some());
 
         let newest = family.iter().map(|entry| entry.stamp.modified).max();
         let replaced = family.iter().filter_map(|entry| self.copy_of(entry));
-        let is_older = replaced
-            .chain(
-                journals
-                    .iter()
-                    .filter_map(|journal| self.changes.copies.get(journal)),
-            )
-            .any(|copy| copy.node.as_deref() != Some(self.node) && Some(copy.written(self.volume)) > newest);
+        let is_older = !needs_date
+            && replaced
+                .chain(
+                    journals
+                        .iter()
+                        .filter_map(|journal| self.changes.copies.get(journal)),
+                )
+                .any(|copy| {
+                    copy.node.as_deref() != Some(self.node) && Some(copy.written(self.volume)) > newest
+                });
 
+        let is_same = is_same && !needs_date;
         if is_same && (is_older || !family.iter().any(|entry| self.has_new_mode(entry))) {
             family.iter().for_each(|entry| self.confirm(entry, is_older));
             return;

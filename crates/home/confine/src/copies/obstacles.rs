@@ -1,10 +1,10 @@
 //! The reasons at home for which no copy, automatic or requested, may take a file's place.
 //!
-//! A database is known by the names of its journals, since an encrypted one has no signature.
+//! A database is known by its journals, since an encrypted one has no signature. Theirs are not encrypted.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,16 @@ use afield_patterns::{JOURNALS, database_of};
 use rustix::fs::{Access, AtFlags, CWD, StatxFlags, access, makedev, statx};
 
 use super::{Cause, place};
+use crate::no_follow;
+
+/// The first bytes of SQLite's write-ahead log, of its index, and of a rollback journal. The last may also be empty or zeroed.
+const SQLITE_JOURNALS: [&[u8]; 3] = [
+    b"\x37\x7f\x06",
+    &3_007_000_u32.to_ne_bytes(),
+    b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7",
+];
+
+const HEAD_BYTES: u64 = 64;
 
 pub(super) struct Obstacles<'a> {
     volume: &'a Path,
@@ -72,7 +82,29 @@ impl<'a> Obstacles<'a> {
             let status = self.volume.join(journal).metadata();
             status.is_ok_and(|status| !status.is_dir() && database_of(journal, status.mode()).is_some())
         };
-        named.filter(is_journal).collect()
+        named
+            .filter(is_journal)
+            .filter(|journal| self.is_journal(journal) != Some(false))
+            .collect()
+    }
+
+    /// Returns whether a file at home with a journal's name is one, if its database's name or its first bytes show that.
+    pub fn is_journal(&self, member: &Path) -> Option<bool> {
+        // Even a program is a journal beside a name such as `runs.db`.
+        if database_of(member, 0o111).is_some() {
+            return Some(true);
+        }
+
+        let mut head = Vec::new();
+        let file = no_follow::open(&self.volume.join(member)).ok()?;
+        file.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
+        if head.iter().take(8).all(|&byte| byte == 0)
+            || SQLITE_JOURNALS.iter().any(|magic| head.starts_with(magic))
+        {
+            return Some(true);
+        }
+        // No journal is text.
+        (!head.contains(&0)).then_some(false)
     }
 }
 

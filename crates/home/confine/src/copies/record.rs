@@ -39,6 +39,11 @@ const TIME_UNITS_NS: [i64; 6] = [1, 100, 1_000, 1_000_000, 10_000_000, 1_000_000
 /// Seconds and nanoseconds since the epoch.
 pub(super) type Time = (i64, i64);
 
+pub(super) fn now() -> Time {
+    let time = UNIX_EPOCH.elapsed().unwrap_or_default();
+    (time.as_secs() as i64, time.subsec_nanos().into())
+}
+
 /// The oldest time that a copy gets. Ninja takes 0 for a missing file.
 pub(super) const OLDEST: Time = (1, 0);
 

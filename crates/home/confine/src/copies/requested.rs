@@ -2,6 +2,7 @@
 //!
 //! Nothing at home changes until the files of all volumes have been checked and have arrived.
 
+use std::collections::BTreeSet;
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -10,9 +11,10 @@ use std::path::Path;
 use afield_link::copies::{Entry, EntryKind, Selection};
 use afield_view::notice_history::NoticeHistory;
 
+use super::kinds::is_for_editor;
 use super::listing::{Checked, Entries};
 use super::obstacles::{Obstacles, check_writable, nearest_existing};
-use super::record::{Copies, Locked, Record, Version};
+use super::record::{Copies, Locked, Record, Version, now};
 use super::stage::{Skipped, Stage, draft_name, leave_out};
 use super::survey::note_directory;
 use super::{Cause, CopyError, Destination, Source, at, existing, place};
@@ -62,6 +64,7 @@ pub fn copy_requested(
     let mut outcome = Outcome::default();
     for (plan, mut stage) in plans.into_iter().zip(stages) {
         stage.files.retain(|member, _| plan.entries.contains_key(member));
+        date_results(&plan, &mut stage)?;
         let recorded = record(&plan, &stage);
         stage.install(&plan.entries, |_| true)?;
         let saved = recorded.and_then(|mut locked| locked.save());
@@ -91,6 +94,19 @@ fn new_stage<'a>(home: Destination<'a>, volume: &'a Path) -> io::Result<Stage<'a
         nearest_existing(volume)
     };
     Stage::new(home, volume, parent.join(draft_name()?))
+}
+
+/// Gives the present time to the files that replace a result of `copy` in `afield.toml`, as an automatic copy would.
+fn date_results(plan: &Plan, stage: &mut Stage) -> Result<(), CopyError> {
+    let record = Record::peek(plan.volume, plan.home.state);
+    let automatic = record.files.iter().filter(|file| file.digest.is_some());
+    let paths = automatic
+        .chain(&record.outdated)
+        .map(|file| Path::new(&file.path));
+    let results = BTreeSet::from_iter(paths.filter(|member| !is_for_editor(member)));
+
+    let now = now();
+    stage.set_times(|member| results.contains(member).then_some(now))
 }
 
 /// Notes the staged files as afield's. No automatic copy runs until the result is dropped.

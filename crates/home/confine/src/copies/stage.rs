@@ -41,7 +41,7 @@ pub(super) struct Stage<'a> {
     home: Destination<'a>,
     volume: &'a Path,
     directory: PathBuf,
-    /// The name of a file while it is copied to another file system.
+    /// The name of a file while it is copied into its directory, where a rename will not do.
     draft: String,
     /// By their paths in the volume.
     pub files: BTreeMap<PathBuf, Staged>,
@@ -207,10 +207,13 @@ impl<'a> Stage<'a> {
         })
     }
 
-    /// Changes the modification times of the staged files.
-    pub fn set_times(&mut self, time_of: impl Fn(&Path) -> Time) -> Result<(), CopyError> {
+    /// Changes the modification times of the staged files for which `time_of` has one.
+    pub fn set_times(&mut self, time_of: impl Fn(&Path) -> Option<Time>) -> Result<(), CopyError> {
         for (member, file) in &mut self.files {
-            file.status = no_follow::set_time(CWD, file.path.as_os_str(), time_of(member))
+            let Some(time) = time_of(member) else {
+                continue;
+            };
+            file.status = no_follow::set_time(CWD, file.path.as_os_str(), time)
                 .and_then(|()| file.path.symlink_metadata())
                 .map_err(at(&place(self.volume, member)))?;
         }
@@ -232,12 +235,22 @@ impl<'a> Stage<'a> {
                     let other = installed.insert(file.status.ino(), member.as_path());
                     self.install_file(file, path, other, replaces(member))
                 }
-                // The next copy must be able to replace the files in it.
-                None => {
-                    no_follow::make_directory(path, self.mode_of(entry) | 0o700, self.home.guard).map(drop)
-                }
+                None => self.make_directory(path, entry),
             };
             result.map_err(at(path))?;
+        }
+        Ok(())
+    }
+
+    fn make_directory(&self, path: &Path, entry: &Entry) -> io::Result<()> {
+        // The next copy must be able to replace the files in it.
+        let (mode, is_new) = (self.mode_of(entry) | 0o700, path.symlink_metadata().is_err());
+        let directory = File::from(no_follow::make_directory(path, mode, self.home.guard)?);
+
+        // The agent's own umask is stricter than the job's.
+        let made = directory.metadata()?.mode() & 0o7777;
+        if is_new && made & mode != mode {
+            fs::set_permissions(no_follow::pinned(&directory), Permissions::from_mode(made | mode))?;
         }
         Ok(())
     }
@@ -262,9 +275,14 @@ impl<'a> Stage<'a> {
             }
             renameat(from, old, &directory, name)
         };
-        match rename(CWD, file.path.as_os_str()) {
-            Err(Errno::XDEV) => {}
-            renamed => return Ok(renamed?),
+
+        // Only a file that is created in a set-group-ID directory gets its group.
+        let status = rustix::fs::fstat(&directory)?;
+        if status.st_mode & libc::S_ISGID == 0 || status.st_gid == file.status.gid() {
+            match rename(CWD, file.path.as_os_str()) {
+                Err(Errno::XDEV) => {}
+                renamed => return Ok(renamed?),
+            }
         }
 
         let draft = OsStr::new(&self.draft);

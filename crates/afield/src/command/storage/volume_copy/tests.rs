@@ -554,6 +554,48 @@ fn only_a_copied_journal_goes_with_its_database() {
 }
 
 #[test]
+fn a_name_alone_does_not_make_a_journal() {
+    for (contents, stays, is_stopped) in [
+        ("text", true, false),
+        ("data\0", true, true),
+        ("\x37\x7f\x06\0", false, false),
+    ] {
+        let fixture = Fixture::new();
+        fixture.write("sales", "1");
+        fixture.write("sales-wal", contents);
+        fixture.end_job(&["*"]);
+
+        fs::remove_file(fixture.data.join("sales-wal")).unwrap();
+        fixture.write("sales", "22");
+        assert_eq!(
+            fixture.end_job(&["*"]).contains("journal of another version"),
+            is_stopped
+        );
+        assert_eq!(fixture.target.join("sales-wal").exists(), stays);
+        assert_eq!(fixture.at_home(&["sales"]), if is_stopped { "1" } else { "22" });
+    }
+}
+
+#[test]
+fn a_requested_copy_of_a_result_is_dated_at_its_arrival() {
+    let fixture = Fixture::new();
+    fixture.write("a.csv", "1");
+    fixture.end_job(&["a.csv"]);
+    fs::write(fixture.target.join("a.csv"), "own").unwrap();
+    for member in ["a.csv", "other"] {
+        fixture.write(member, "2");
+        date(&fixture.data.join(member), 5000);
+    }
+    fixture.end_job(&["a.csv"]);
+
+    let source = |request| fixture.serve(request);
+    copy_requested(fixture.home(), &source, &[fixture.selection(&["*"], false)], true).unwrap();
+    assert_eq!(fixture.at_home(&["a.csv"]), "2");
+    assert!(fixture.status("a.csv").mtime() > 1_000_000_000);
+    assert_eq!(fixture.status("other").mtime(), 5);
+}
+
+#[test]
 fn a_program_is_no_journal() {
     let (fixture, members) = (Fixture::new(), ["bench", "bench-wal"]);
     members.iter().for_each(|member| fixture.write(member, "1"));
@@ -673,6 +715,12 @@ fn a_record_of_0_6_0_keeps_working() {
         let said = fixture.end_job(&["*.csv"]);
         assert!(said.contains("a.csv: home keeps a newer version"), "{said}");
         assert_eq!(said.contains("no longer has b.csv"), !is_renamed);
+
+        // It dated results in 1970.
+        fixture.write("b.csv", "c2\n");
+        date(&fixture.data.join("b.csv"), 1_000_000);
+        fixture.end_job(&["b.csv"]);
+        assert!(fixture.status("b.csv").mtime() > 1_000_000_000);
 
         for member in ["a.h", "a.csv", "model.pt"] {
             fixture.write(member, "new");
