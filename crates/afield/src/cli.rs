@@ -237,7 +237,7 @@ pub struct Run {
     /// of moving the process here
     #[arg(long, conflicts_with = "spread", hide_short_help = true)]
     pub stay: bool,
-    /// Promise that only this job changes DIR while it runs. It can then create files there much faster, as in
+    /// Let the job change DIR without waiting for this machine. It can then create files there much faster, as in
     /// `--own node_modules npm ci`
     #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::DirPath, hide_short_help = true)]
     pub own: Vec<PathBuf>,

@@ -14,7 +14,7 @@
 //! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
 //! compare in the same way, which they usually do.
 //!
-//! Further runs shrink every [`Limit`], have all processes store into `columns` of one mapped file, make the guests `lockers`, or are `installs`.
+//! Further runs shrink every [`Limit`], have all processes store into `columns` of one mapped file, make the guests `lockers`, are `installs`, or give a job `neighbours`.
 //!
 //! Not covered are loads from mappings, record locks in deputies, waits for locks, retained files, mount points, and `/proc`.
 
@@ -25,6 +25,7 @@ mod home;
 mod installs;
 mod kernel;
 mod lockers;
+mod neighbours;
 mod node;
 mod oracle;
 mod protocols;

@@ -17,8 +17,8 @@
 //!
 //! * each guest sees what a native process could have seen, given the messages that its node has received;
 //! * each acknowledged change is at home, or the job has failed;
-//! * no job fails because of another process, unless it has a build step, or holds a tree that a process at
-//!   home or a build step changes, or links a file that is removed while it is being written;
+//! * no job fails because of another process, unless it has a build step, or holds a tree in which a process at
+//!   home or a build step competes for names, or links a file that is removed while it is being written;
 //! * a counter under each kind of lock loses no update, and no task is claimed twice;
 //! * no store to a mapped file is lost;
 //! * a backup can open every file, and no new file is older than a stamp from before it existed;
@@ -281,11 +281,23 @@ impl History {
         let failed = acknowledged.iter().find(|request| request.executed.is_none());
         let end = failed.map_or(usize::MAX, |request| request.answered);
 
+        let mut joined = HashMap::new();
         for request in acknowledged.iter().filter(|request| request.answered < end) {
+            if let Some((file, time)) = self.joined_by(request, resolve) {
+                joined.insert(file, time);
+                continue;
+            }
             self.check_executed(request, resolve)
                 .map_err(|text| (request.answered, text))?;
         }
         for observation in observations.iter().filter(|observation| observation.seen < end) {
+            // A documented difference: the node takes the file for a new one until it hears from home.
+            if joined
+                .get(&resolve(observation.file))
+                .is_some_and(|time| observation.known < *time)
+            {
+                continue;
+            }
             let earliest = self.earliest(resolve(observation.file), observation);
             if !(earliest..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve)) {
                 let Observation { file, fact, .. } = observation;
@@ -303,6 +315,19 @@ impl History {
             }
         }
         Ok(())
+    }
+
+    /// If `request` is a creation for which home has opened another process's new file, returns that file and the time.
+    fn joined_by(
+        &self,
+        request: &Acknowledged,
+        resolve: impl Fn(Number) -> Number,
+    ) -> Option<(Number, usize)> {
+        let [(_, Change::Entry(_, Some(_))), (file, Change::Size(0))] = request.changes[..] else {
+            return None;
+        };
+        let (file, time) = (resolve(file), request.executed?);
+        self.at(file, time - 1).map(|_| (file, time))
     }
 
     fn check_executed(

@@ -75,6 +75,11 @@ impl Protocol {
     }
 }
 
+/// Returns whether `call` claims a task by removing a file with data, which does not exclude a job that holds the directory.
+pub fn is_unmarked_claim(call: &Call) -> bool {
+    matches!(call, Section(calls) if matches!(&calls[..], [Unlink(path), Token(_)] if path != "d/c"))
+}
+
 /// Returns the token for reading `value` from the counter.
 pub fn counted(value: u32) -> String {
     format!("the counter's value {value}")

@@ -9,8 +9,8 @@ use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::columns::{self, Store};
-use crate::protocols::Protocol;
-use crate::{installs, lockers};
+use crate::protocols::{self, Protocol};
+use crate::{installs, lockers, neighbours};
 
 pub const NODES: usize = 2;
 pub const GUESTS: usize = 3;
@@ -96,6 +96,8 @@ pub struct Plan {
     pub disabled: Shortcuts,
     /// The seed of the order of events.
     pub schedule: u64,
+    /// Whether the first node's job has only [`neighbours`].
+    pub has_neighbours: bool,
     pub has_outages: bool,
     pub has_small_limits: bool,
     /// Whether the guests take record locks as a contained job does, instead of `flock`.
@@ -113,7 +115,7 @@ struct Author {
 }
 
 impl Plan {
-    /// Returns the two runs of a seed. The second has small limits, mapped stores or both, lockers, or an installer.
+    /// Returns the runs of a seed. The second has small limits, mapped stores or both, lockers, or an installer. A third has neighbours.
     pub fn all(seed: u64) -> impl Iterator<Item = Self> {
         let first = Self::new(seed);
         let mut second = Self {
@@ -141,7 +143,26 @@ impl Plan {
         if seed % 7 > 4 {
             second.install(&mut Rng::with_seed(seed));
         }
-        [first, second].into_iter()
+        let third = seed
+            .is_multiple_of(3)
+            .then(|| first.beside(&mut Rng::with_seed(seed)));
+        [first, second].into_iter().chain(third)
+    }
+
+    fn beside(&self, random: &mut Rng) -> Self {
+        let mut scripts = vec![Vec::new(); NODES * GUESTS + 1];
+        scripts[0] = neighbours::job(random);
+        Self {
+            scripts,
+            intrusion: Some(neighbours::intrusion(random)),
+            shared: None,
+            scopes: [Scope::Delegation; NODES],
+            has_step: [false; NODES],
+            is_owned: true,
+            disabled: Shortcuts::NONE,
+            has_neighbours: true,
+            ..self.clone()
+        }
     }
 
     fn install(&mut self, random: &mut Rng) {
@@ -236,6 +257,7 @@ impl Plan {
                 })
                 .collect(),
             schedule: random.u64(..),
+            has_neighbours: false,
             has_outages: seed % 4 == 3,
             has_small_limits: false,
             has_record_locks: false,
@@ -249,6 +271,9 @@ impl Plan {
                 .collect();
             plan.scopes = [Scope::Nothing; NODES];
         }
+        if plan.is_owned && plan.scopes.contains(&Scope::Delegation) {
+            plan.scripts[NODES * GUESTS].retain(|call| !protocols::is_unmarked_claim(call));
+        }
         plan
     }
 
@@ -257,7 +282,7 @@ impl Plan {
         let has_step = |node: usize| self.scopes[node] == Scope::BuildStep || self.has_step[node];
         match self.scopes[node] {
             Scope::Nothing => true,
-            Scope::Delegation if self.named == installs::TREE => true,
+            Scope::Delegation if self.named == installs::TREE || self.has_neighbours => true,
             // Home recalls the tree for every rival that waits for it.
             Scope::Delegation if self.is_owned => {
                 !(0..NODES).any(has_step)

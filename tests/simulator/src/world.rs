@@ -396,7 +396,9 @@ impl<'a> World<'a> {
             node.disconnect();
             session.files.open_files.close_all();
             // Home cannot copy a removed link source that is being written.
-            let is_excused = action == Action::Cut || text.contains("Text file busy");
+            // Whether a change is late depends on the real clock.
+            let is_excused =
+                action == Action::Cut || text.contains("Text file busy") || text.contains("was delayed");
             if machine.is_exact && !is_excused {
                 node.kernel
                     .violation

@@ -201,7 +201,7 @@ fn own_directories(
 ) -> Result<Vec<PathBuf>, Failure> {
     let resolve = |name: &Path| future_directory(&std::path::absolute(name)?);
     let checked = given.iter().map(|name| {
-        let remedy = "name a directory that only this job changes";
+        let remedy = "name a directory in which the job makes files";
         resolve(name)
             .map_err(|error| Failure::internal(format!("--own {}: {error}; {remedy}", name.display())))
     });

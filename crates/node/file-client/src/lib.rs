@@ -16,6 +16,7 @@
 //! | `attribute_changes`, `free_space`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
 //! | `caches` | what home has said about names and inodes, and what guests have changed since |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
+//! | `clock` | the time at home |
 //! | `gate` | the frames that wait for an invalidation |
 //! | `table` | the requests that are not complete |
 //! | `client` | the ordered list of shortcuts, and the handling of home's frames |
@@ -25,6 +26,7 @@
 mod attribute_changes;
 mod caches;
 mod client;
+mod clock;
 pub mod contents;
 mod free_space;
 mod gate;

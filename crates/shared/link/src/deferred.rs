@@ -11,6 +11,7 @@
 //! that it has deferred under it.
 
 use afield_abi::fuse::RequestHeader;
+use afield_abi::repositories::{Tool, may_equal};
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -41,6 +42,9 @@ pub enum Delegation {
     Spares,
     /// All [link sources](LinkSource) up to the one with this number.
     Sources(u64),
+    /// Home's clock, in nanoseconds since 1970. The node keeps it running, and returns it to tell home that it has deferred the
+    /// following requests at that time or later.
+    Clock(u64),
 }
 
 /// The encoding of a [`Delegation`].
@@ -59,6 +63,7 @@ impl Delegation {
             Self::View(number) => (1, number),
             Self::Spares => (2, 0),
             Self::Sources(number) => (3, number),
+            Self::Clock(time) => (4, time),
         };
         DelegationRecord { kind, number }
     }
@@ -70,6 +75,7 @@ impl Delegation {
             (1, number) => Some(Self::View(number)),
             (2, 0) => Some(Self::Spares),
             (3, number) => Some(Self::Sources(number)),
+            (4, time) => Some(Self::Clock(time)),
             _ => None,
         }
     }
@@ -129,6 +135,24 @@ pub const WANTS_DIRECTORY: u16 = 4;
 
 /// Bit in the `padding` of a deferred `LINK`: the file is a [`LinkSource`].
 pub const LINKS_SOURCE: u16 = 8;
+
+/// Bit in the `padding`, with [`DEFERRED`] and [`HOLDS`]: the request *claims* its first name. The program may take its success
+/// to mean that no other process has that name, as with a lock file.
+pub const CLAIMS_NAME: u16 = 16;
+
+/// Like [`CLAIMS_NAME`], for the new name in a rename.
+pub const CLAIMS_NEW_NAME: u16 = 32;
+
+/// Returns whether `name` is that of a repository's metadata, which no job holds. Editors and prompts run version
+/// control tools at any time, and those rely on lock files.
+pub fn is_metadata(name: &[u8]) -> bool {
+    Tool::of_name(name).is_some() || may_equal(name, c".svn")
+}
+
+/// Returns whether a request is deferred because its job holds the files.
+pub fn is_delegated(header: &RequestHeader) -> bool {
+    is_deferred(header) && header.padding & HOLDS != 0
+}
 
 /// Returns whether the node has already reported the success of a request.
 pub fn is_deferred(header: &RequestHeader) -> bool {

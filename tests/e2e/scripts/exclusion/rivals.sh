@@ -1,4 +1,4 @@
-# Runs $scenario of rivals.py on $node, on node2 and at home.
+# Runs $scenario of rivals.py on $node, on node2 and at home. The first job owns $own.
 ln -s "$(command -v python3)" rival; ln -s /bin/sh probe
 on() { afield run --stay --on $node "$@"; }
 contained() { afield run --contain --on $node "$@"; }
@@ -11,7 +11,7 @@ spread() {
 mkdir old-on old-spread old-contained
 for directory in old-on new-on old-spread new-spread old-contained new-contained; do
     set -- ./rival -S rivals.py $scenario $directory
-    ${directory#*-} "$@" first & first=$!
+    ([ -z "$own" ] || export AFIELD_OWN=$own; ${directory#*-} "$@" first) & first=$!
     afield run --stay --on node2 "$@" second & second=$!
     "$@" home
     wait $first

@@ -70,6 +70,14 @@ pub fn expect_trips(arena: &Arena, job: (&str, &str), causes: &[&str], trips_max
 /// Runs `deferred_failure` as `job`. While the agent is stopped, runs the script `interference` at home, and lets the
 /// guest create a file. So the node reports success before it learns of the conflict.
 pub fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
+    let outcome = overlap(arena, job, (interference, ""));
+    assert_eq!(outcome.output(), "");
+    arena.prepare("test -e original");
+    outcome
+}
+
+/// Like [`race`], for a job that may succeed. The scripts run `before` and `after` the node has answered the creation.
+pub fn overlap(arena: &Arena, job: &Job, (before, after): (&str, &str)) -> Outcome {
     arena.prepare("chmod -f u+w d || :; rm -rf d raced; echo datum > original");
     let running = arena.start(job);
     let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));
@@ -89,11 +97,14 @@ pub fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
         .expect("the first file is created");
 
     agent.stop();
-    arena.prepare(&format!(": > raced; {interference}"));
+    arena.prepare(&format!(": > raced; {before}"));
     to_guest.write_all(b".").unwrap();
     from_guest
         .read_exact(&mut [0])
         .expect("the creation does not wait for home");
+    if !after.is_empty() {
+        arena.prepare(after);
+    }
     agent.resume();
 
     let outcome = running.wait();
@@ -103,7 +114,5 @@ pub fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
             .until_none(Duration::from_secs(60), Process::is_guest)
             .is_empty()
     );
-    assert_eq!(outcome.output(), "");
-    arena.prepare("test -e original");
     outcome
 }

@@ -31,6 +31,7 @@ const SHARED: &[&str] = &[
 /// Those of [`SHARED`] that need what a contained job gives up.
 const EXCEPTIONS: &[&str] = &[
     "files::coherence::ordered_by_signal",
+    "files::coherence::owned::where_it_works",
     "files::coherence::where_it_works",
     "files::coherence::working_directories",
     "files::writes::disk_fills_up",

@@ -115,9 +115,9 @@ cases! {
         .file("said.py", SAID_OVER_TCP)
         .tools(&["python3"])
         .seconds(100);
-    database: database("delete");
+    database: shared_database("delete");
     /// Home and guests write to one SQLite database in WAL mode, whose index is a shared file mapping.
-    database_with_shared_memory: database("wal");
+    database_with_shared_memory: shared_database("wal");
     a_reader_sees_whole_commits: Case::home("cat > reader.py; python3 reader.py && rm base*")
         .stdin(script!("coherence/wal_reader.py"))
         .tools(&["python3"])
@@ -131,6 +131,40 @@ cases! {
         .seconds(60);
 }
 
+/// The same cases for a job that owns its working directory.
+mod owned {
+    use super::*;
+
+    fn own(case: Case) -> Case {
+        case.env("AFIELD_OWN", ".")
+    }
+
+    cases! {
+        contents: own(home_changes(script!("coherence/contents.steps")));
+        names: own(home_changes(script!("coherence/names.steps")));
+        attributes: own(home_changes(script!("coherence/attributes.steps"))).mask(without_directory_sizes);
+        replaced_while_open: own(home_changes(script!("coherence/replaced_while_open.steps")));
+        deleted_and_linked: own(home_changes(script!("coherence/deleted_and_linked.steps")));
+        locked_files: own(Case::home(script!("coherence/locked_files.sh"))).seconds(120);
+        guest_changes: own(Case::home(script!("coherence/guest_changes.sh")));
+        modes_of_opening: own(Case::guest(script!("coherence/modes_of_opening.sh")));
+        own_rights [unprivileged]: own(Case::guest(script!("coherence/own_rights.sh")))
+            .setup(GUEST)
+            .mask(without_directory_sizes)
+            .stderr("Permission denied");
+        attributes_after_changes: own(Case::home("python3 h.py; rm -rf w __pycache__"))
+            .setup(AFTER)
+            .tools(&["python3"])
+            .seconds(60)
+            .stderr("onetwothree");
+        written_in_turn: own(Case::home("python3 -B h.py; rm F")).setup(IN_TURN).tools(&["python3"]).seconds(60);
+        where_it_works: own(Case::home_bash(WHERE)).tools(&["python3"]).seconds(60);
+        overtaken: own(Case::home("python3 overtaken.py; ls")).file("overtaken.py", OVERTAKEN).tools(&["python3"]).seconds(100);
+        database: own(shared_database("delete"));
+        database_with_shared_memory: own(shared_database("wal"));
+    }
+}
+
 /// A program that tests cache coherence under concurrent access to the same files. One process changes a file
 /// and notifies another, which must then see the change.
 const OVERTAKEN: &str = include_str!("../../programs/overtaken.py");
@@ -138,7 +172,7 @@ const SAID_OVER_TCP: &str = include_str!("../../programs/said_over_tcp.py");
 const DATABASE: &str = include_str!("../../programs/database.py");
 
 /// Builds a case in which home and guests write to one database concurrently.
-fn database(journal: &str) -> Case {
+fn shared_database(journal: &str) -> Case {
     Case::home(&format!("python3 database.py {journal}; rm database"))
         .file("database.py", DATABASE)
         .tools(&["python3"])

@@ -8,13 +8,18 @@ use crate::common::trees::arena;
 
 /// Runs a scenario of `rivals.py` with `--on`, `--spread` and `--contain`, in an old directory and in one that a job makes.
 fn compete(scenario: &str) {
+    compete_with(scenario, "");
+}
+
+/// Like [`compete`]. The first job owns the directories in `own`.
+fn compete_with(scenario: &str, own: &str) {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
     arena.write("rivals.py", script!("exclusion/rivals.py"));
 
     arena.prepare(&format!(
-        "PATH={}:$PATH; node={} scenario={scenario}\n{}",
+        "PATH={}:$PATH; node={} own={own} scenario={scenario}\n{}",
         arena.bin().display(),
         arena.node_address(),
         script!("exclusion/rivals.sh")
@@ -38,7 +43,12 @@ fn a_contender_finds_each_lock_as_the_job_has_left_it() {
 
     let afield = arena.bin().join("afield");
     let run = format!("{} run --stay --on {}", afield.display(), arena.node_address());
-    for command in ["env", &run, &run.replace("--stay", "--contain")] {
+    for command in [
+        "env",
+        &run,
+        &run.replace("--stay", "--contain"),
+        &format!("{run} --own ."),
+    ] {
         arena.prepare(&format!(
             "rm -f shared home?; /usr/bin/python3 -S contender.py {command}"
         ));
@@ -78,6 +88,28 @@ fn a_collector_that_goes_by_a_stamp_gets_every_file() {
 #[test]
 fn a_backup_has_the_database_that_jobs_use() {
     compete("Backup");
+}
+
+/// Two claims within a round trip end a job that holds the directory, so the scenarios with locks cannot demand that all jobs succeed.
+#[test]
+fn a_collector_and_a_backup_work_in_an_own_directory() {
+    compete_with("Collector", ".");
+    compete_with("Backup", ".");
+}
+
+#[test]
+fn a_lock_in_an_own_directory_excludes_or_ends_the_job() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(1));
+    arena.write("counter.py", script!("exclusion/own_counter.py"));
+
+    let afield = arena.bin().join("afield");
+    arena.prepare(&format!(
+        "python3 -S counter.py home {} run --stay --own . --on {}",
+        afield.display(),
+        arena.node_address()
+    ));
+    arena.expect_clean();
 }
 
 #[test]

@@ -196,36 +196,6 @@ for round in range(3):
     arena.expect_clean();
 }
 
-/// Each of these leaves the job's own request free to succeed.
-#[test]
-fn any_overlapping_change_to_the_tree_stops_the_job() {
-    let mut arena = arena();
-    arena.install_program("deferred_failure");
-
-    for (options, interference) in [
-        (
-            "--own d",
-            ": > d/contested; echo theirs > d/first; rm d/contested",
-        ),
-        ("--own d", "echo theirs > d/new; mv d/new d/first"),
-        ("--own .", "echo theirs > d/first; mkdir lock"),
-    ] {
-        let outcome = race(
-            &arena,
-            &job(&arena, options, "exec ../bin/deferred_failure exclusive"),
-            interference,
-        );
-        outcome.expect_exit(125);
-        assert!(
-            outcome.message().contains("another process has changed"),
-            "{}",
-            outcome.message()
-        );
-        arena.prepare("grep -qx theirs d/first; test ! -e d/contested");
-    }
-    arena.expect_clean();
-}
-
 #[test]
 fn a_kept_promise_stops_no_job() {
     let mut arena = arena();

@@ -2,6 +2,7 @@
 
 mod coherence;
 mod coherence_random;
+mod collisions;
 mod conformance;
 mod contents;
 mod exclusion;

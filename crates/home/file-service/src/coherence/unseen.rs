@@ -4,36 +4,55 @@
 //! [`Delegation::View`]. A deferred request that arrives before the return of that view was made in ignorance of the change.
 
 use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
 
 use afield_link::deferred::Delegation;
 use afield_link::invalidation;
-use rustix::fs::AtFlags;
+use afield_linux::Limit;
 
 use super::event::{Event, Key};
-use super::{Mark, NAME_EVENTS, State, Subscription, with_descriptor};
+use super::{Mark, NAME_EVENTS, State, Subscription};
+
+/// Maximum number of unseen changes. Beyond it, a change to a name counts for its whole directory.
+const CHANGES_MAX: Limit = Limit::new(1 << 14, 4);
+
+/// The least interval at which a node gets home's [clock](Delegation::Clock).
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A change by another process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum ForeignChange {
-    /// The entries of the directory with this inode ID.
+    /// This entry of the directory with this inode ID.
+    Name(u64, Box<[u8]>),
+    /// Any entry of the directory with this inode ID.
     Names(u64),
-    /// The contents of the file with this inode ID.
+    /// The contents or attributes of the file with this inode ID.
     Data(u64),
+    /// The file with this inode ID was renamed.
+    Moved(u64),
     /// Events were lost.
     Unknown,
 }
 
-/// One node's unseen changes. There is at most one for each inode that it watches.
+/// One node's unseen changes.
 #[derive(Debug, Default)]
 pub(super) struct UnseenChanges {
     numbers: HashMap<ForeignChange, u64>,
     latest: u64,
     /// The number in the last recall.
     sent: u64,
+    /// The last reading of the clock that the node has been sent.
+    clock: Duration,
 }
 
 impl UnseenChanges {
     fn insert(&mut self, change: ForeignChange) {
+        let change = match change {
+            ForeignChange::Name(directory, _) if self.numbers.len() >= CHANGES_MAX.get() => {
+                ForeignChange::Names(directory)
+            }
+            change => change,
+        };
         self.latest += 1;
         self.numbers.insert(change, self.latest);
     }
@@ -41,14 +60,21 @@ impl UnseenChanges {
     pub(super) fn forget(&mut self, inode: u64) {
         self.numbers.remove(&ForeignChange::Names(inode));
         self.numbers.remove(&ForeignChange::Data(inode));
+        self.numbers.remove(&ForeignChange::Moved(inode));
     }
 
-    /// Adds the recall to `payload`, which must have all pending invalidations.
+    /// Adds the recall and the clock to `payload`, which must have all pending invalidations.
     pub(super) fn append_recall(&mut self, payload: &mut Vec<u8>) {
         if self.sent < self.latest
             && invalidation::append_recall(payload, Delegation::View(self.latest)).is_ok()
         {
             self.sent = self.latest;
+        }
+
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let clock = Delegation::Clock(u64::try_from(now.as_nanos()).unwrap_or(0));
+        if now.abs_diff(self.clock) >= CLOCK_INTERVAL && invalidation::append_recall(payload, clock).is_ok() {
+            self.clock = now;
         }
     }
 }
@@ -78,31 +104,34 @@ pub(super) fn record_event(state: &mut State, event: &Event) {
     if let Some(file) = event
         .target
         .as_ref()
-        .filter(|_| event.mask & libc::FAN_MODIFY != 0)
+        .filter(|_| event.mask & libc::FAN_ONDIR == 0)
     {
-        record(state, file, None, ForeignChange::Data);
-    }
-    if let Some((directory, name)) = event.entry.as_ref().filter(|_| event.mask & NAME_EVENTS != 0) {
-        // A guest's own `bind` is executed by its deputy, and events do not identify other processes.
-        let is_bind = event.mask & NAME_EVENTS == libc::FAN_CREATE && is_socket(state, directory, name);
-        if !is_bind {
-            record(state, directory, None, ForeignChange::Names);
+        if event.mask & (libc::FAN_MODIFY | libc::FAN_ATTRIB) != 0 {
+            record(state, file, None, ForeignChange::Data);
+        }
+        if event.mask & libc::FAN_MOVE_SELF != 0 {
+            record(state, file, None, ForeignChange::Moved);
         }
     }
+    if let Some((directory, name)) = event.entry.as_ref().filter(|_| event.mask & NAME_EVENTS != 0) {
+        record_name(state, (directory, name), None);
+    }
 }
 
-fn is_socket(state: &State, directory: &Key, name: &[u8]) -> bool {
-    let mut is_socket = false;
-    with_descriptor(state, directory, &mut |table, inode| {
-        table.with_descriptor(inode, &mut |directory| {
-            let status = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW);
-            is_socket = status.is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFSOCK);
-        })
-    });
-    is_socket
+fn record_name(state: &mut State, (directory, name): (&Key, &[u8]), author: Option<u32>) {
+    match state
+        .records
+        .get(directory)
+        .is_some_and(|record| record.may_fold_case)
+    {
+        true => record(state, directory, author, ForeignChange::Names),
+        false => record(state, directory, author, |inode| {
+            ForeignChange::Name(inode, name.into())
+        }),
+    }
 }
 
-fn record(state: &mut State, key: &Key, author: Option<u32>, change: fn(u64) -> ForeignChange) {
+fn record(state: &mut State, key: &Key, author: Option<u32>, change: impl Fn(u64) -> ForeignChange) {
     let watchers = state
         .records
         .get(key)
@@ -124,27 +153,37 @@ impl Subscription {
         }
     }
 
-    /// Records that home has changed an inode for this node while another one held it.
-    pub(crate) fn record_intrusion(&self, mark: &Mark) {
-        let change = if mark.directory {
-            ForeignChange::Names
+    /// Records that home has changed an inode for this node while another one held it. The request has changed `names`.
+    pub(crate) fn record_intrusion<'a>(&self, mark: &Mark, names: impl Iterator<Item = &'a [u8]>) {
+        let (state, author) = (&mut *self.coherence.lock(), Some(self.number));
+        if mark.directory {
+            names.for_each(|name| record_name(state, (&mark.key, name), author));
         } else {
-            ForeignChange::Data
-        };
-        record(&mut self.coherence.lock(), &mark.key, Some(self.number), change);
+            record(state, &mark.key, author, ForeignChange::Data);
+            record(state, &mark.key, author, ForeignChange::Moved);
+        }
     }
 
-    /// Returns the changes so far that the node has not seen, with their sequence numbers.
-    pub(crate) fn unseen(&self) -> Vec<(ForeignChange, u64)> {
+    /// Returns whether there is any change so far that the node has not seen.
+    pub(crate) fn has_unseen(&self) -> bool {
         let mut state = self.coherence.lock();
         self.coherence.drain(&mut state);
 
         let unseen = state
             .listeners
             .get(&self.number)
-            .and_then(|listener| listener.unseen.as_ref());
-        let all = unseen.into_iter().flat_map(|unseen| &unseen.numbers);
-        all.map(|(change, number)| (*change, *number)).collect()
+            .and_then(|it| it.unseen.as_ref());
+        unseen.is_some_and(|unseen| !unseen.numbers.is_empty())
+    }
+
+    /// Returns whether `change` is among those that [`has_unseen`](Self::has_unseen) has found.
+    pub(crate) fn is_unseen(&self, change: &ForeignChange) -> bool {
+        let state = self.coherence.lock();
+        let unseen = state
+            .listeners
+            .get(&self.number)
+            .and_then(|it| it.unseen.as_ref());
+        unseen.is_some_and(|unseen| unseen.numbers.contains_key(change))
     }
 
     /// Records that the node has seen the changes up to `latest`.

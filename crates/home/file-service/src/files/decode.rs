@@ -71,6 +71,22 @@ impl<'a> RequestCursor<'a> {
         self.component().ok()
     }
 
+    /// Returns the entries that an unparsed request changes, each with its directory. The source of a rename comes first.
+    pub fn changed_names(mut self) -> Vec<(u64, &'a CStr)> {
+        let directory = self.header.inode;
+        let to = match Opcode::from_wire(self.header.opcode) {
+            Some(Opcode::Rename) => self.record().map(|it: RenameRequest| it.new_directory),
+            Some(Opcode::Rename2) => self.record().map(|it: Rename2Request| it.new_directory),
+            Some(opcode) if opcode.changes_names() => {
+                return Vec::from_iter(self.entry_name().map(|name| (directory, name)));
+            }
+            _ => return Vec::new(),
+        };
+        let names = to.and_then(|to| Ok(vec![(directory, self.name()?), (to, self.name()?)]));
+        // The handler rejects a malformed request.
+        names.unwrap_or_default()
+    }
+
     /// Reads the next string as a single path component, which may be "." or "..".
     pub fn component(&mut self) -> Result<&'a CStr> {
         let name = self.text()?;

@@ -19,11 +19,11 @@ use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
+use super::collisions::Collisions;
 use super::decode::RequestCursor;
 use super::descriptor_budget::OpenAllowance;
 use super::inodes::InodeIdentity;
 use super::link_sources::LinkSources;
-use super::overlaps::Overlaps;
 use super::{CachePolicy, Result, Tree, write_behind};
 
 /// Minimum number of free inodes that a file system needs for asynchronous file creation. In that mode, a
@@ -41,7 +41,7 @@ pub struct Deferral {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) is_enabled: bool,
-    pub(super) overlaps: Overlaps,
+    pub(super) collisions: Collisions,
     pub(super) sources: LinkSources,
     opens: OpenAllowance,
 }
@@ -52,7 +52,7 @@ impl Deferral {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
             is_enabled,
-            overlaps: Overlaps::new(tree, cache),
+            collisions: Collisions::new(tree, cache),
             sources: LinkSources::new(tree, cache),
             opens: OpenAllowance::default(),
         }
@@ -128,9 +128,9 @@ impl Deferral {
         let opcode = Opcode::from_wire(request.header.opcode).filter(|_| is_deferred(&request.header))?;
 
         // Another process may have come between the check before the request and its execution.
-        let overlap = self.overlaps.describe(opcode, &request);
+        let collision = self.collisions.describe(opcode, &request);
         let error = self.check_reply(opcode, request, reply);
-        overlap.or(error)
+        collision.or(error)
     }
 
     fn check_reply(&self, opcode: Opcode, mut request: RequestCursor<'_>, reply: &[u8]) -> Option<String> {

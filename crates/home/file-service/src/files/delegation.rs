@@ -1,16 +1,14 @@
 //! Gives a node the files that its jobs may [hold](afield_link::deferred), and finds those that stand in the way
 //! of another node's request.
 
-use std::cell::Cell;
 use std::collections::HashSet;
 use std::ffi::CStr;
 use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
-use afield_link::deferred::NAMES_MAX;
+use afield_link::deferred::{NAMES_MAX, is_metadata};
 use afield_linux::{Limit, Pid};
 use afield_sync::Mutex;
-use rustix::io::Errno;
 
 use super::decode::RequestCursor;
 use super::inodes::InodeIdentity;
@@ -80,7 +78,7 @@ impl Delegations {
         may_defer: impl FnOnce() -> bool,
     ) -> Option<Vec<u8>> {
         let (layers, directory) = (self.tree.layers(), self.tree.descriptor(inode).ok()?);
-        let is_named = is_owned(&self.tree, pid, inode) == Some(true);
+        let is_named = is_owned(&self.tree, pid, inode);
         let is_users = || {
             layers
                 .stat(&directory.file)
@@ -155,23 +153,18 @@ impl Delegations {
     }
 }
 
-/// Returns whether `directory` is in a tree that the user has named for the job of guest `pid`, or `None` if a failure hides that.
-pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> Option<bool> {
-    let is_known = Cell::new(true);
+/// Returns whether `directory` is in a tree that the user has named for the job of guest `pid`, and outside a repository's metadata.
+pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> bool {
     let path = || {
         let path = tree
             .descriptor(directory)
             .and_then(|it| tree.layers().path(&it.file));
-        is_known.set(!matches!(
-            path,
-            Err(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::IO)
-        ));
         path.ok()
+            .filter(|path| !path.iter().any(|name| is_metadata(name.as_encoded_bytes())))
     };
 
     let owner = tree.inodes.owner.get().and_then(Weak::upgrade);
-    let is_owned = owner.is_some_and(|owner| owner.owns(pid, &path));
-    is_known.get().then_some(is_owned)
+    owner.is_some_and(|owner| owner.owns(pid, &path))
 }
 
 /// Returns the ID of the file `name` in `directory`, or `None` if the node does not know that file.

@@ -21,7 +21,7 @@
 //! | `devices` | several home file systems under one mount |
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
 //! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
-//! | `deferred`, `overlaps` | changes acknowledged before they are executed; other processes' changes at the same time |
+//! | `deferred`, `collisions` | changes acknowledged before they are executed; other processes' changes at the same time |
 //! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
 //! | `link_sources` | the other files to which a node may defer hard links |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
@@ -44,6 +44,7 @@ mod cache_policy;
 mod callers;
 mod cgroup;
 mod changes;
+mod collisions;
 mod contents;
 pub(crate) mod credentials;
 mod data;
@@ -64,7 +65,6 @@ pub mod locks;
 mod lost_names;
 mod names;
 mod open;
-mod overlaps;
 mod overlay_links;
 mod owner_locks;
 mod places;
@@ -493,6 +493,7 @@ impl FileService {
             Delegation::View(number) => session.set_seen(number),
             Delegation::Spares => self.names.spares.clear(),
             Delegation::Sources(latest) => self.deferral.sources.take_back(latest),
+            Delegation::Clock(time) => self.deferral.collisions.set_time(time),
         }
         Ok(())
     }
@@ -504,7 +505,7 @@ impl FileService {
         reply: &mut Reply<'_>,
     ) -> Result<Outcome> {
         let header = request.header;
-        if self.deferral.overlaps.find(opcode, request).is_some() {
+        if self.deferral.collisions.find(opcode, request).is_some() {
             return Err(Errno::BUSY);
         }
         if self.changes_superseded(opcode, request) {
@@ -538,9 +539,16 @@ impl FileService {
             None
         };
 
-        let outcome = self.dispatch(opcode, request, reply)?;
+        let whole = request.clone();
+        let outcome = match self.dispatch(opcode, request, reply) {
+            Err(errno) if collisions::is_redundant_removal(opcode, &header, errno) => Outcome::Reply,
+            outcome => outcome?,
+        };
         if let Some(session) = self.cache.coherence() {
-            still_held.iter().for_each(|mark| session.record_intrusion(mark));
+            for mark in still_held {
+                let names = whole.clone().changed_names();
+                session.record_intrusion(&mark, names.iter().map(|(_, name)| name.to_bytes()));
+            }
         }
         Ok(outcome)
     }

@@ -7,7 +7,7 @@ use afield_abi::fuse::{
     AccessRequest, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest,
     Rename2Request, RenameRequest, ReplyHeader, SetAttributesRequest, open_reply_flag, set_flag,
 };
-use afield_link::deferred::{HOLDS, Spares, WANTS_DIRECTORY, is_deferred};
+use afield_link::deferred::{HOLDS, Spares, WANTS_DIRECTORY, is_deferred, is_metadata};
 use afield_link::post_op::{
     EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE, WRITABLE,
 };
@@ -54,9 +54,10 @@ impl PostOp<'_> {
             opcode,
             Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
         );
+        let may_hold = |name: &CStr| !is_metadata(name.to_bytes());
         let entry = EntryReply::read_from_prefix(body)
             .ok()
-            .filter(|_| creates && flags & HOLDS != 0);
+            .filter(|_| creates && flags & HOLDS != 0 && request.clone().entry_name().is_some_and(may_hold));
         let created = entry.map(|(entry, _)| entry.inode);
 
         let mut after = Vec::new();

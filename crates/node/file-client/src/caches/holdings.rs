@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::{Attributes, Opcode, SetAttributesRequest, set_flag};
 use afield_fuse_device::kernel_cache::KernelCache;
 use afield_fuse_device::tables::{HashMap, HashSet};
-use afield_link::deferred::NAMES_MAX;
+use afield_link::deferred::{NAMES_MAX, is_metadata};
 use afield_link::invalidation::Change;
 use afield_link::post_op::{
     DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, MOUNT, NO_XATTRS, PostOpAttributes, field,
@@ -34,6 +34,9 @@ const RECORDS_MAX: Limit = Limit::new(1 << 18, 12);
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
 
+/// The number of subdirectories for which a job waits in a directory that it has not made.
+const SUBDIRECTORY_WAITS: u8 = 4;
+
 pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 
 /// The job or build step that may defer changes to an inode.
@@ -54,6 +57,16 @@ pub struct Creator {
     pub step: Option<Pid>,
 }
 
+impl Creator {
+    /// Returns the creator of something that its job may not hold.
+    pub fn without_job(self) -> Self {
+        Self {
+            job: Pid::NONE,
+            ..self
+        }
+    }
+}
+
 /// A file, directory or symbolic link about which the node can predict home's replies.
 #[derive(Debug)]
 pub struct Record {
@@ -64,6 +77,10 @@ pub struct Record {
     pub origin: u64,
     /// Only the type, the permissions and the owner are current.
     pub attributes: Attributes,
+    /// Whether the holder has made the inode.
+    pub is_new: bool,
+    /// The number of subdirectories that guests have waited for since the record began.
+    subdirectory_waits: u8,
     /// With a `holder`, the names that this directory may have.
     names: HashSet<Box<[u8]>>,
     /// Whether one of those may be absent, since a guest has waited for a change to it.
@@ -86,6 +103,12 @@ impl Record {
     /// Returns whether this is a directory that is known to have an entry.
     pub fn has_entries(&self) -> bool {
         !self.names.is_empty() && !self.has_doubtful_name
+    }
+
+    /// Returns whether other processes are unlikely to make the same subdirectories here as the holder. Two runs of a tool
+    /// both make its few cache directories, but only one installer fills a directory with packages.
+    pub fn is_being_filled(&self) -> bool {
+        self.is_new || self.subdirectory_waits >= SUBDIRECTORY_WAITS
     }
 
     /// Returns home's [number](MOUNT) for the mount, if it has one.
@@ -158,6 +181,14 @@ impl Holdings {
             .is_some_and(|record| record.holder == Some(Holder::Job(job)))
     }
 
+    /// Returns the job that holds `inode`.
+    pub fn job_of(&self, inode: u64) -> Option<Pid> {
+        match self.inodes.get(&inode)?.holder? {
+            Holder::Job(job) => Some(job),
+            _ => None,
+        }
+    }
+
     /// Adds the record of an inode that a guest has created in `parent`. A directory must still be empty.
     pub fn insert_new(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: Attributes) {
         let (origin, flags) = self
@@ -166,6 +197,11 @@ impl Holdings {
             .map_or((parent, 0), |it| (it.origin, it.flags));
         self.insert(inode, (Some(holder), origin), attributes);
         self.set_flags(inode, flags);
+        self.set_new(inode);
+    }
+
+    fn set_new(&mut self, inode: u64) {
+        self.inodes.entry(inode).and_modify(|record| record.is_new = true);
     }
 
     fn set_flags(&mut self, inode: u64, flags: u32) {
@@ -193,6 +229,8 @@ impl Holdings {
                 flags: 0,
                 ..attributes
             },
+            is_new: false,
+            subdirectory_waits: 0,
             names: HashSet::default(),
             has_doubtful_name: false,
             flags: 0,
@@ -275,8 +313,9 @@ impl Holdings {
 
     /// Returns whether a request may move held directories out of the tree that the user has named.
     fn may_leave_tree(&self, touched: &Modifications) -> bool {
-        let is_inside =
-            |(directory, _): &(u64, _)| self.inodes.get(directory).is_some_and(Record::is_delegated);
+        let is_inside = |(directory, name): &(u64, Box<[u8]>)| {
+            self.inodes.get(directory).is_some_and(Record::is_delegated) && !is_metadata(name)
+        };
         let is_file = |inode| {
             self.inodes
                 .get(&inode)
@@ -336,7 +375,7 @@ impl Holdings {
     ) {
         let creator = creator.filter(|_| sent_at >= self.recalled_at);
         let given = fresh.iter().find(|after| after.flags & HELD != 0);
-        if let Some((given, Creator { job, .. })) = given.zip(creator) {
+        if let Some((given, Creator { job, .. })) = given.zip(creator.filter(|it| it.job != Pid::NONE)) {
             self.hold(given, &names, job, now);
         }
 
@@ -351,6 +390,9 @@ impl Holdings {
         let Some((new, holder)) = fresh.iter().find(|after| after.inode != directory).zip(holder) else {
             return;
         };
+        if let (MakeDirectory, Some(parent)) = (opcode, self.inodes.get_mut(&directory)) {
+            parent.subdirectory_waits = parent.subdirectory_waits.saturating_add(1);
+        }
         match opcode {
             // A file that is not empty was there before.
             Create if new.attributes.size == 0 => {
@@ -358,7 +400,7 @@ impl Holdings {
             }
             Link => self.join([directory, new.inode]),
             SymbolicLink => self.insert_new((directory, new.inode), holder, new.attributes),
-            MakeDirectory if new.flags & HELD != 0 => {}
+            MakeDirectory if new.flags & HELD != 0 => self.set_new(new.inode),
             MakeDirectory if is_usable(new) => {
                 self.insert_new((directory, new.inode), holder, new.attributes);
                 self.update_lease(new, now);

@@ -13,11 +13,13 @@
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
+//! | [`contests`] | the names in those that other processes change too |
 //! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
 
 pub mod attributes;
 pub mod births;
+pub mod contests;
 pub mod effects;
 mod eviction;
 pub mod fixed_entries;
@@ -117,6 +119,7 @@ pub struct Caches {
     pub written: WrittenData,
     pub births: BirthTimes,
     pub holdings: Holdings,
+    pub contests: contests::Contests,
     pub sources: link_sources::LinkSources,
     /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
     pub confirmed: Vec<u64>,

@@ -28,6 +28,12 @@ impl Client {
                 (Change::Contents { inode }, Some(contents)) => contents.changed(inode),
                 _ => {}
             }
+            if let Change::Name { directory, name } = change {
+                let holder = self.caches.holdings.job_of(directory);
+                self.caches
+                    .contests
+                    .note_rival((directory, name), holder, self.now);
+            }
             self.table.note_change(change);
             resources.extend(self.caches.prefetched.changed(&change));
             handles.extend(self.caches.invalidate(change));
@@ -43,12 +49,14 @@ impl Client {
         }
         self.gate.invalidate(invalidations);
 
-        // No delegation is used until the kernel has applied these invalidations.
-        let views = news
-            .recalls
-            .into_iter()
-            .filter(|it| matches!(it, Delegation::View(_)));
-        views.for_each(|view| self.give_back(view));
+        for recall in news.recalls {
+            match recall {
+                // No delegation is used until the kernel has applied these invalidations.
+                Delegation::View(_) => self.give_back(recall),
+                Delegation::Clock(time) => self.clock.observe(time, self.now),
+                _ => {}
+            }
+        }
     }
 
     /// Returns whether the current frame reflects all that guests have done to `inode`.

@@ -4,12 +4,18 @@
 //! | request | deferred for a build step | deferred for a job in a named tree |
 //! |---|---|---|
 //! | create with `O_TRUNC` | yes | if it holds the directory |
-//! | any other creation | no | the same |
+//! | any other creation | no | the same, unless the guest could read a file that another process has just made |
+//! | `mkdir` | no | if it [is filling](Record::is_being_filled) the directory |
 //! | `link` | no | the same, and the file is held or a [link source](afield_link::deferred::LinkSource) |
 //! | mode, owner, times | if it has created the file | if it holds the file |
 //! | `open` for writing, `ftruncate` | no | the same |
 //! | `unlink`, `rmdir` | if it has created the file | if it holds the directory |
-//! | `rename` | the same, for a file and a free name | if it holds both directories |
+//! | `rename` | the same, for a file and a free name | if it holds both directories; a directory moves like a new one |
+//!
+//! A job also waits for [contested](crate::caches::contests) names, and while home has been silent for a second.
+//!
+//! A request [claims](CLAIMS_NAME) the name of an exclusive creation, a directory, a link, a file that it renames and has not made,
+//! and an empty file that it removes and has not made. Any other removal may be a claim too, but the call does not show that.
 //!
 //! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits. Without a
 //! [spare inode](crate::spares), a new file's dentry is not
@@ -29,7 +35,7 @@
 //!   `files.ahead_answers_max` is 0;
 //! * the process has moved to the node, or is a build step that runs again.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
     ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, CREATE_SPARES, CreateRequest, EntryReply,
@@ -39,11 +45,14 @@ use afield_abi::fuse::{
 use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::Contents;
-use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, assigned_id};
+use afield_link::deferred::{
+    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DEFERRED, Delegation, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope,
+    assigned_id, is_metadata,
+};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
 use afield_link::shortcuts::Shortcut;
-use afield_linux::{Errno, Limit};
+use afield_linux::{Errno, Limit, Pid};
 use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
@@ -63,6 +72,9 @@ const UNCONFIRMED_MAX: Limit = Limit::new(4096, 3);
 /// Maximum number of files that are open without home having been asked, unless it [allows more](afield_link::post_op::OPENS).
 /// Each takes descriptors at home, and a program that keeps all its files open must be able to get `EMFILE`.
 const OPEN_MAX: Limit = Limit::new(32, 1);
+
+/// How long a job defers further changes while home confirms none. Changes to names do not outlast the session, unlike writes.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The limits that every supported file system allows: a file's size, and the length of a link's target.
 const SIZE_MAX: u64 = 1 << 40;
@@ -98,6 +110,17 @@ impl Deferral<'_, '_> {
         self.client.caches.holdings.own(inode, self.holder, self.now)
     }
 
+    fn has_made(&self, inode: u64) -> bool {
+        self.held(inode).is_some_and(|record| record.is_new)
+    }
+
+    /// Sets `bit` in the request if it `is_claim`. A build step claims nothing.
+    fn claim(&mut self, bit: u16, is_claim: bool) {
+        if is_claim && self.is_delegated() {
+            self.header.padding |= bit;
+        }
+    }
+
     fn known(&self, inode: u64) -> Option<Attributes> {
         self.client.caches.attributes.for_page_cache(inode, self.now)
     }
@@ -108,7 +131,12 @@ impl Deferral<'_, '_> {
         // Home can report the removal of a directory only while the node has cached its name.
         let is_named = !caches.kernel_cache.parents(directory).is_empty();
         // A restricted node may not make a repository.
-        let is_allowed = is_ordinary(name) && (self.is_delegated() || !is_marker(name));
+        let is_reserved = if self.is_delegated() {
+            is_metadata
+        } else {
+            is_marker
+        };
+        let is_allowed = is_ordinary(name) && !is_reserved(name);
         caches
             .holdings
             .leased(directory, self.now)
@@ -172,7 +200,10 @@ impl Deferral<'_, '_> {
         let is_idempotent =
             flags & (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) == libc::O_TRUNC && is_open_to_owner;
 
-        let owns_name = self.owns_name(name).is_some();
+        // Such a guest would take another process's new file for empty, and write over its data.
+        let reads = flags & (libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE) == libc::O_RDWR;
+
+        let owns_name = !reads && self.owns_name(name).is_some();
         let parent = self.accepts(directory, name)?;
         if !(owns_name || is_idempotent) || !writes_behind(flags) || mode & 0o7000 != 0 {
             return None;
@@ -191,9 +222,7 @@ impl Deferral<'_, '_> {
             create.open_flags |= CREATE_SPARES;
             self.body.extend_from_slice(creation.record.as_bytes());
         }
-        if spare.is_some() || !is_idempotent {
-            create.flags |= libc::O_EXCL as u32;
-        }
+        self.claim(CLAIMS_NAME, flags & libc::O_EXCL != 0);
         self.body[..size_of::<CreateRequest>()].copy_from_slice(create.as_bytes());
 
         let inode = assigned_id(&self.header);
@@ -268,8 +297,10 @@ impl Deferral<'_, '_> {
     fn make_directory(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         let MakeDirectoryRequest { mode, umask } = self.request.record().ok()?;
         let mode = Some(mode & !umask & 0o7777).filter(|mode| mode & 0o7700 == 0o700)?;
-        let attributes = self.new_attributes(self.owns_name(name)?, libc::S_IFDIR | mode);
+        let parent = self.owns_name(name).filter(|parent| parent.is_being_filled())?;
+        let attributes = self.new_attributes(parent, libc::S_IFDIR | mode);
 
+        self.claim(CLAIMS_NAME, true);
         self.commit(Some(attributes.inode))?;
         Some(self.enter(name, attributes).as_bytes().to_vec())
     }
@@ -281,6 +312,7 @@ impl Deferral<'_, '_> {
             ..self.new_attributes(self.owns_name(name)?, libc::S_IFLNK | 0o777)
         };
 
+        self.claim(CLAIMS_NAME, true);
         self.commit(Some(attributes.inode))?;
         let entry = self.enter(name, attributes);
         self.client.caches.insert_link(entry.inode, target);
@@ -320,6 +352,7 @@ impl Deferral<'_, '_> {
         }
 
         self.header.padding |= if is_held { 0 } else { LINKS_SOURCE };
+        self.claim(CLAIMS_NAME, true);
         self.commit(None)?;
         if !is_held {
             self.client.count(Shortcut::LinkSources);
@@ -357,7 +390,9 @@ impl Deferral<'_, '_> {
                     .mode
             }
         };
-        (!self.client.is_anchored(directory, name)).then_some((inode, mode & libc::S_IFMT == libc::S_IFDIR))
+        let is_reserved =
+            self.client.is_anchored(directory, name) || self.is_delegated() && is_metadata(name);
+        (!is_reserved).then_some((inode, mode & libc::S_IFMT == libc::S_IFDIR))
     }
 
     /// Like [`own_entry`](Self::own_entry), if the inode may also lose that link.
@@ -395,8 +430,16 @@ impl Deferral<'_, '_> {
         let directory = self.header.inode;
         let inode = self.removable(directory, name)?;
         let before = self.known(inode);
+        let is_token = self.client.is_token(inode, self.holder);
 
+        self.claim(CLAIMS_NAME, is_token);
         self.commit(None)?;
+        if let (true, Holder::Job(job)) = (is_token, self.holder) {
+            self.client
+                .caches
+                .contests
+                .note_token((directory, name), job, self.now);
+        }
         self.unlinked(inode, before);
         self.set_absent(directory, name);
         Some(Vec::new())
@@ -424,12 +467,19 @@ impl Deferral<'_, '_> {
         };
         let is_same_mount = self.accepts(to, new).is_some() && caches.holdings.is_one_mount([from, to]);
         // Any other directory may lack write permission, or be in a lower layer of overlayfs.
-        let may_move = !is_directory || self.held(inode).is_some_and(|record| record.origin != inode);
+        let may_move = !is_directory
+            || self.held(inode).is_some_and(|record| record.origin != inode)
+                && self.held(to).is_some_and(Record::is_being_filled);
         if !is_certain || !is_same_mount || !may_move {
             return None;
         }
 
         let (moved, before) = (self.known(inode), replaced.and_then(|other| self.known(other)));
+        self.claim(CLAIMS_NAME, !self.has_made(inode));
+        self.claim(
+            CLAIMS_NEW_NAME,
+            is_directory || flags & libc::RENAME_NOREPLACE != 0,
+        );
         self.commit(None)?;
         replaced.inspect(|other| self.unlinked(*other, before));
         let caches = &mut self.client.caches;
@@ -489,6 +539,11 @@ impl Deferral<'_, '_> {
     /// done nothing, if the request must wait for home after all.
     fn commit(&mut self, created: Option<u64>) -> Option<()> {
         self.check_unread()?;
+        if self.is_delegated()
+            && let Some(time) = self.client.clock.report(self.now)
+        {
+            self.client.give_back(Delegation::Clock(time));
+        }
         let (client, touched) = (&mut *self.client, &self.touched);
         let changes_names = self.request.opcode.changes_names();
 
@@ -513,6 +568,9 @@ impl Deferral<'_, '_> {
             order: self.order,
             changes: client.caches.changes,
         };
+        if client.table.deferred_count() == 0 {
+            client.unconfirmed_since = self.now;
+        }
         client
             .table
             .insert(self.header.unique, Entry::Deferred(unconfirmed));
@@ -550,7 +608,7 @@ impl Client {
             || !touched.modifies_anything()
             || touched.is_all()
             || self.caches.holdings.is_out_of_order
-            || is_delegated && self.gate.is_invalidating()
+            || matches!(holder, Holder::Job(job) if self.holder_must_wait(job, &touched))
             || self.table.deferred_count() >= UNCONFIRMED_MAX.get()
             || opens && self.write_behind.deferred_count() >= OPEN_MAX.get().max(self.opens_max);
         if must_wait {
@@ -593,6 +651,44 @@ impl Client {
         exchange.answer(&body)
     }
 
+    /// Returns whether `inode` is an empty file that `holder` has not made. Such a file has nothing to offer but its name.
+    fn is_token(&self, inode: u64, holder: Holder) -> bool {
+        let is_own = self
+            .caches
+            .holdings
+            .own(inode, holder, self.now)
+            .is_some_and(|record| record.is_new);
+        let attributes = self.caches.attributes.for_page_cache(inode, self.now);
+        !is_own && attributes.is_some_and(|it| it.mode & libc::S_IFMT == libc::S_IFREG && it.size == 0)
+    }
+
+    /// Records that a job waits to remove a token. It would otherwise take the token for its own once it has put that back.
+    pub(super) fn note_token(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let caller = self
+            .deferring_caller(exchange)
+            .filter(|it| it.scope == Scope::Delegation)?;
+        let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
+        let inode = self.caches.kernel_cache.cached_entry(directory, name)?;
+        if self.is_token(inode, Holder::Job(caller.job)) {
+            self.caches
+                .contests
+                .note_token((directory, name), caller.job, self.now);
+        }
+        None
+    }
+
+    /// Returns whether `job` has to wait for a change although it holds the files.
+    fn holder_must_wait(&mut self, job: Pid, touched: &Modifications) -> bool {
+        let is_silent = self.table.deferred_count() > 0 && self.now - self.unconfirmed_since > SILENCE_MAX;
+        let is_contested = |(directory, name): &(u64, Box<[u8]>)| {
+            self.caches.contests.must_wait((*directory, name), job, self.now)
+        };
+        touched.names().iter().any(is_contested)
+            || is_silent
+            || self.outage.is_away
+            || self.gate.is_invalidating()
+    }
+
     /// Records how many more files guests may open without waiting, if one of these records from home says so.
     pub(super) fn allow_opens(&mut self, records: &[PostOpAttributes]) {
         let Some(directory) = records.iter().find(|after| after.flags & DEFERRABLE != 0) else {
@@ -613,6 +709,7 @@ impl Client {
     /// Handles home's reply to a deferred request, which has the real attributes. Home sends invalidations for failures
     /// and unexpected results.
     pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
+        self.unconfirmed_since = self.now;
         self.spares.received(request.order, &reply.after.spares, self.now);
         if reply.error != 0 {
             self.has_rejection = true;

@@ -55,6 +55,7 @@ pub use self::interface::{Awaited, CallKind, Caller, Event, HomeReply, Question,
 pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
+use crate::clock::HomeClock;
 use crate::contents::Contents;
 use crate::free_space::FreeSpace;
 use crate::gate::Gate;
@@ -109,6 +110,9 @@ pub struct Client {
     read_ahead: ReadAhead,
     pub free_space: FreeSpace,
     spares: SpareInodes,
+    clock: HomeClock,
+    /// The time since which home has owed a reply to a deferred request and sent none.
+    unconfirmed_since: Instant,
     /// The number of open files up to which home allows further opens to be deferred.
     opens_max: usize,
     /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
@@ -151,6 +155,8 @@ impl Client {
             read_ahead: ReadAhead::default(),
             free_space: FreeSpace::default(),
             spares: SpareInodes::default(),
+            clock: HomeClock::default(),
+            unconfirmed_since: now,
             opens_max: 0,
             has_rejection: false,
             locks: Locks::default(),

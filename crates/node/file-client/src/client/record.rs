@@ -10,7 +10,7 @@ use afield_fuse_device::OWN_DEVICES;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::{Contents, Invalidation};
 use afield_fuse_device::tables::HashMap;
-use afield_link::deferred::ASSIGNED;
+use afield_link::deferred::{ASSIGNED, is_metadata};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{ENTRIES_WATCHED, PostOpAttributes, WRITABLE};
 use afield_linux::Errno;
@@ -44,8 +44,14 @@ impl Client {
             |after: &&PostOpAttributes| !passing && self.caches.is_fresh(after.inode, sent.sent_at);
         let fresh: Vec<&PostOpAttributes> = reply.after.inodes.iter().filter(is_fresh).collect();
         let after = (&reply.after.inodes[..], &fresh[..]);
+        let may_hold = !sent.touched.names().iter().any(|(_, name)| is_metadata(name));
         (self.caches.holdings).replied(
-            (sent.opcode, inode, sent.creator),
+            (
+                sent.opcode,
+                inode,
+                sent.creator
+                    .map(|it| if may_hold { it } else { it.without_job() }),
+            ),
             after,
             names,
             (sent.sent_at, now),

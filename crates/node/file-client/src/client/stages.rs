@@ -115,6 +115,7 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredCreations, &[Create, MakeDirectory, SymbolicLink, Link], Client::defer),
         shortcut(S::DeferredAttributes, &[SetAttributes], Client::defer),
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename, Rename2], Client::defer),
+        always(&[Unlink], Client::note_token),
         shortcut(S::Delegation, &[Open], Client::defer),
         shortcut(S::Delegation, &[Access], Client::access_held),
         shortcut(S::Delegation, &[RemoveDirectory], Client::refuse_full_directory),

@@ -41,6 +41,14 @@ const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Socket),
 ];
 
+/// The workers of the sequential tests in an own directory. The concurrent tests let workers claim the same names, which may end such a job.
+const OWNERS: &[(Site, Channel)] = &[
+    (Site::Home, Channel::Fifo),
+    (Site::Owner, Channel::Socket),
+    (Site::Embedded, Channel::Poll),
+    (Site::Owner, Channel::Fifo),
+];
+
 /// The worker processes of the concurrent tests, each as (machine, command channel). These tests send all
 /// commands at once, so each channel must be able to carry several lines.
 const BATCH_WORKERS: &[(Site, Channel)] = &[
@@ -55,6 +63,7 @@ const BATCH_WORKERS: &[(Site, Channel)] = &[
 modes! {
     in_turn [remote]: |mode| check(mode, 0, Runs::new("in_turn", rounds(8, 60)), take_turns);
     in_turn_far [remote]: |mode| check(mode, 1_000, Runs::new("in_turn_far", rounds(2, 15)), take_turns);
+    in_turn_owned [remote]: |mode| check(mode, 500, Runs::new("in_turn_owned", rounds(6, 40)), |arena, runs| take_turns_among(OWNERS, arena, runs));
     together [long_remote]: |mode| check(mode, 0, Runs::new("together", rounds(15, 100)), run_together);
     together_far [remote]: |mode| check(mode, 1_000, Runs::new("together_far", rounds(4, 50)), run_together);
 }
@@ -112,9 +121,13 @@ impl Runs {
 }
 
 fn take_turns(arena: &Arena, runs: Runs) {
+    take_turns_among(ALL, arena, runs);
+}
+
+fn take_turns_among(workers: &[(Site, Channel)], arena: &Arena, runs: Runs) {
     let maps = std::env::var_os("AFIELD_COHERENCE_MAPS").is_some();
-    let mut fleet = Fleet::start(arena, "far", ALL, &arena.node_address());
-    let snapshots: Vec<_> = ALL.iter().map(|_| (Site::Home, Channel::Fifo)).collect();
+    let mut fleet = Fleet::start(arena, "far", workers, &arena.node_address());
+    let snapshots: Vec<_> = workers.iter().map(|_| (Site::Home, Channel::Fifo)).collect();
     let mut native = Fleet::start(arena, "near", &snapshots, "");
     for (directory, seed, mut random) in runs.each() {
         for fleet in [&mut fleet, &mut native] {
@@ -122,14 +135,14 @@ fn take_turns(arena: &Arena, runs: Runs) {
         }
         let mut history = String::new();
         for _ in 0..STEPS {
-            let worker = random.below(ALL.len() as u64) as usize;
+            let worker = random.below(workers.len() as u64) as usize;
             // With `@`, the worker delegates the operation to its child.
             let child = if random.below(4) == 0 { "@" } else { "" };
             let line = format!("{child}{}", operations::operation(&mut random, maps));
             native.workers[worker].send_command(&line);
             let found = fleet.workers[worker].ask(&line);
             let expected = native.workers[worker].answer();
-            let (site, channel) = ALL[worker];
+            let (site, channel) = workers[worker];
             let _ = writeln!(history, "{worker} {site:?} {channel:?}: {line}: {expected}");
             if found != expected && !order_of_errors(&line, &found, &expected) {
                 runs.fail(seed, &format!("{found} in place of the last"), &history);

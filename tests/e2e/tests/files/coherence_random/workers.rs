@@ -20,6 +20,8 @@ pub enum Site {
     Home,
     Embedded,
     Tcp,
+    /// Like `Tcp`, and the job owns the tree.
+    Owner,
 }
 
 /// The channel through which the test tells a worker process which file operations to perform.
@@ -244,6 +246,15 @@ fn start(
             remote.into(),
             "--".into(),
         ]),
+        Site::Owner => {
+            job.arguments.extend([
+                program.into(),
+                "run".into(),
+                "--own".into(),
+                folder.join("tree").into(),
+            ]);
+            job.arguments.extend(["--on", remote, "--"].map(Into::into));
+        }
     }
     let input = match channel {
         Channel::Fifo | Channel::Poll => place("in"),

@@ -187,7 +187,7 @@ impl Writes {
             Err(error) => strip_os_error_codes(&format!("is lost: {error}")),
         };
         let advice = format!(
-            ". What it has written since {saved}. If other processes change that directory, do not name it in `--own` or the setting `own`"
+            ". What it has written since {saved}. Run the job again. If both keep using that name, do not name its directory in `--own` or the setting `own`"
         );
         self.end_job_with(pid, text, &advice);
     }

@@ -80,7 +80,7 @@ impl Prefetcher {
             _ => false,
         };
         let tree = &self.files.tree;
-        let is_named = |directory: &u64| is_owned(tree, request.pid, *directory) == Some(true);
+        let is_named = |directory: &u64| is_owned(tree, request.pid, *directory);
         // A guest's `inotify` watch would see the opens.
         if !is_miss || self.is_off() || self.files.cache.guests_watch(READING) || !is_named(&request.inode) {
             return Ok(());

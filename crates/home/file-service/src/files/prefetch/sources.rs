@@ -144,7 +144,7 @@ impl Prefetcher {
         let (header, (status, _)) = (request.header, ReplyHeader::read_from_prefix(reply).ok()?);
         let is_link =
             header.opcode == Opcode::Link as u32 && header.padding & HOLDS != 0 && status.error == 0;
-        if !is_link || self.is_off() || !is_owned(&self.files.tree, header.pid, header.inode)? {
+        if !is_link || self.is_off() || !is_owned(&self.files.tree, header.pid, header.inode) {
             return None;
         }
         request.record().ok().map(|link: LinkRequest| link.old_inode)
