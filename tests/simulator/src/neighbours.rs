@@ -31,7 +31,19 @@ fn episode(random: &mut Rng, own: &str) -> Vec<Call> {
             Read(0, 1),
             Close,
         ],
-        _ => vec![Open(log, O_RDONLY), Read(0, 4), Fstat, Close],
+        _ => vec![
+            create(&output, O_TRUNC),
+            Close,
+            create(&output, O_APPEND),
+            write,
+            Close,
+            Open(output, O_RDONLY),
+            Read(0, 4),
+            Open(log, O_RDONLY),
+            Read(0, 4),
+            Fstat,
+            Close,
+        ],
     }
 }
 

@@ -90,6 +90,12 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
+    /// Returns whether the request may change `inode`, or move it out of a held tree.
+    pub fn may_disturb(&self, inode: u64) -> bool {
+        let touched = &self.touched;
+        touched.is_all() || touched.names().len() == 2 || touched.inodes().any(|other| other == inode)
+    }
+
     /// Returns whether this is a lookup of one of the names in `touched`.
     pub fn looks_up(&self, touched: &Modifications) -> bool {
         let (Opcode::Lookup, ReplyEffect::Entry(Some(name))) = (self.opcode, &self.effect) else {

@@ -131,6 +131,7 @@ pub const DEFERRED: u16 = 1;
 pub const HOLDS: u16 = 2;
 
 /// Bit in the `padding`: that job would also hold the request's directory, or else the one that it makes, if the user has named it.
+/// For an `OPEN`, that is the file's directory.
 pub const WANTS_DIRECTORY: u16 = 4;
 
 /// Bit in the `padding` of a deferred `LINK`: the file is a [`LinkSource`].

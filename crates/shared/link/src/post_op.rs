@@ -9,7 +9,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | inode | inode id |
-//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`], [`MOUNT`], [`OPENS`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`], [`EXECUTES`], [`MOUNT`], [`OPENS`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
@@ -67,6 +67,9 @@ pub const HAS_ACLS: u32 = 1 << 11;
 /// Inode flag, with [`DEFERRABLE`]: the directory has no extended attribute, such as a label, that a new file would get too.
 pub const NO_XATTRS: u32 = 1 << 12;
 
+/// Inode flag, with [`DEFERRABLE`]: only its mode decides whether a file in this directory may be executed.
+pub const EXECUTES: u32 = 1 << 13;
+
 /// The flags of a [`FileSystemRecord`].
 pub const FILE_SYSTEM: u32 = 1 << 15;
 
@@ -101,6 +104,7 @@ const ALL_FLAGS: u32 = ENTRIES_WATCHED
     | HELD
     | HAS_ACLS
     | NO_XATTRS
+    | EXECUTES
     | MOUNT
     | OPENS;
 

@@ -222,3 +222,39 @@ fn only_the_named_tree_is_held() {
     }
     arena.expect_clean();
 }
+
+#[test]
+fn the_outputs_of_an_earlier_run_are_rewritten_without_waiting() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(2));
+    let fill =
+        |text| format!("for n in $(seq {FILES}); do echo {text} $n > out/$n; echo end >> out/$n; done");
+    arena.prepare(&format!(
+        "mkdir out; {}; ls -i out > before",
+        fill("the first run")
+    ));
+
+    let script = format!("ls -l out > /dev/null; {}", fill("second"));
+    expect_trips(&arena, ("--own .", &script), &["change"], FILES / 4);
+    arena.prepare(&format!(
+        "ls -i out | cmp - before; mv out there; mkdir out; {}; diff -r out there",
+        fill("second")
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn appended_data_and_new_modes_are_known_on_the_node() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(2));
+    arena.write("appends.py", script!("holding/appends.py"));
+    arena.prepare("python3 -S appends.py here > native");
+
+    let (_, all) = trips(&arena, ("--own .", "python3 -S appends.py there > remote"), &[]);
+    let causes = all.as_object().unwrap().values();
+    let waits = causes
+        .flat_map(|cause| ["open", "read", "access"].map(|call| cause["operations"][call]["trips"].as_u64()));
+    assert!(waits.flatten().sum::<u64>() < 100, "{all:#}");
+    arena.prepare("cmp native remote; cmp here/log there/log");
+    arena.expect_clean();
+}

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use afield_abi::fuse::{
     EntryReply, LinkRequest, Opcode, OpenReply, ReplyHeader, RequestHeader, open_reply_flag,
 };
-use afield_link::deferred::{assigned_id, is_deferred};
-use afield_link::post_op::{DEFERRABLE, HAS_ACLS, MOUNT, NO_XATTRS, OPENS, OPENS_UNIT, with_field};
-use rustix::fs::{OFlags, Statx};
+use afield_link::deferred::{assigned_id, is_deferred, is_delegated};
+use afield_link::post_op::{DEFERRABLE, EXECUTES, HAS_ACLS, MOUNT, NO_XATTRS, OPENS, OPENS_UNIT, with_field};
+use rustix::fs::{OFlags, StatVfsMountFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
@@ -110,12 +110,19 @@ impl Deferral {
             return Ok(0);
         }
 
+        // A label may forbid executing a file.
+        let has_no_xattrs = layers.list_xattrs(directory, &mut []) == Ok(0);
+        let executes = has_no_xattrs
+            && !rustix::fs::fstatvfs(opened.as_fd())?
+                .f_flag
+                .contains(StatVfsMountFlags::NOEXEC);
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         Ok(DEFERRABLE
             | with_field(MOUNT, self.sources.mount_of(opened.as_fd(), &stat).unwrap_or(0))
             | with_field(OPENS, u8::try_from(opens / OPENS_UNIT).unwrap_or(u8::MAX))
             | flag(default_acl == Err(Errno::NODATA), HAS_ACLS)
-            | flag(layers.list_xattrs(directory, &mut []) == Ok(0), NO_XATTRS))
+            | flag(has_no_xattrs, NO_XATTRS)
+            | flag(executes, EXECUTES))
     }
 
     /// Examines home's `reply` to a FUSE request. If the request was deferred and has failed, this invalidates the
@@ -175,7 +182,9 @@ impl Deferral {
                     self.cache.invalidate(request.header.inode);
                 }
             }
-            (Opcode::Open, _) if !keeps_cache(body) && !appends(request.clone()) => {
+            (Opcode::Open, _)
+                if !keeps_cache(body) && !self.appends(request.clone(), request.header.inode) =>
+            {
                 self.cache.invalidate(request.header.inode)
             }
             _ => {}
@@ -201,7 +210,9 @@ impl Deferral {
                 }
                 let is_cacheable =
                     entry.attributes_valid != 0 && (opcode != Opcode::Create || keeps_cache(rest));
-                if entry.entry_valid == 0 || !(is_cacheable || opcode == Opcode::Create && appends(request)) {
+                if entry.entry_valid == 0
+                    || !(is_cacheable || opcode == Opcode::Create && self.appends(request, inode))
+                {
                     self.cache.invalidate(inode);
                 }
                 None
@@ -219,6 +230,18 @@ impl Deferral {
         }
     }
 
+    /// Returns whether an `OPEN` or `CREATE` of `inode` is for appending, for which home allows no caching, and the node needs no
+    /// invalidation. A holder keeps track of the size, so it must learn of other writers.
+    fn appends(&self, mut request: RequestCursor<'_>, inode: u64) -> bool {
+        let mark = self.tree.inodes.get(inode).ok().and_then(|inode| inode.mark());
+        let is_current = !is_delegated(&request.header) || mark.is_some_and(|mark| mark.is_alive());
+        // Both records begin with the flags.
+        is_current
+            && request
+                .record::<u32>()
+                .is_ok_and(|flags| flags & libc::O_APPEND as u32 != 0)
+    }
+
     /// Handles the failure at home of a file operation that the node has already reported to the guest as
     /// successful. Invalidates the node's cache of the inode, and returns a description for the user.
     fn fail(&self, action: &str, inode: u64, name: Option<&CStr>, errno: afield_linux::Errno) -> String {
@@ -232,14 +255,6 @@ impl Deferral {
 fn keeps_cache(open: &[u8]) -> bool {
     OpenReply::read_from_prefix(open)
         .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0)
-}
-
-/// Returns whether an `OPEN` or `CREATE` is for appending, in which case the node caches no data.
-fn appends(mut request: RequestCursor<'_>) -> bool {
-    // Both records begin with the flags.
-    request
-        .record::<u32>()
-        .is_ok_and(|flags| flags & libc::O_APPEND as u32 != 0)
 }
 
 /// Registers a newly created file under the FUSE inode ID that the node chose, if any. The node chooses

@@ -131,8 +131,19 @@ impl Delegations {
         };
 
         let changed = changed_by(&self.tree, opcode, request.clone()).unwrap_or_default();
+        // A node holds a file along with its directory.
+        let file = self
+            .tree
+            .inodes
+            .get(request.header.inode)
+            .ok()
+            .filter(|it| !it.is_directory() && !changed.is_empty());
+        let adopted = file.and_then(|file| file.mark().zip(self.mark(file.parent()?)?.file_grant()));
+
         let marks = changed.into_iter().filter_map(|inode| self.mark(inode));
-        let held = marks.filter_map(|mark| mark.file_grant().map(|grant| (mark, grant)));
+        let held = marks
+            .filter_map(|mark| mark.file_grant().map(|grant| (mark, grant)))
+            .chain(adopted);
         held.filter(|(_, grant)| !grant.is_of(&session.holder)).collect()
     }
 

@@ -99,7 +99,7 @@ use afield_abi::fuse::{
     ACCESS_JOB_START, AccessRequest, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest,
     OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
-use afield_link::deferred::{Delegation, is_deferred, links_source};
+use afield_link::deferred::{Delegation, WANTS_DIRECTORY, is_deferred, links_source};
 use afield_linux::{Limit, Pid};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -348,7 +348,9 @@ impl FileService {
                 if let Some(opcode) = opcode {
                     self.open_files.assign_handle(&whole.header, &mut reply[start..]);
                     self.post_op().append(opcode, whole, reply, start);
-                    if self.deferral.is_enabled && self.cache.coherence().is_some() {
+                    // Nothing can follow the names of a held directory.
+                    let may_extend = request.header.padding & WANTS_DIRECTORY == 0;
+                    if may_extend && self.deferral.is_enabled && self.cache.coherence().is_some() {
                         self.free_space.append(&self.tree, opcode, &request.header, reply);
                     }
                 }

@@ -17,6 +17,7 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::decode::RequestCursor;
+use super::delegation::is_owned;
 use super::inodes::InodeIdentity;
 use super::spares::SpareInodes;
 use super::{CachePolicy, Deferral, Delegations, OpenFiles, Result, Tree};
@@ -146,6 +147,13 @@ impl PostOp<'_> {
             _ => {}
         }
 
+        if opcode == Opcode::Open {
+            let directory =
+                (flags & WANTS_DIRECTORY != 0).then(|| self.hold_parent(request.header.pid, inode));
+            reply.extend_from_slice(after.as_bytes());
+            return reply.extend(directory.flatten().into_iter().flatten());
+        }
+
         // A new directory may be the top of a named tree.
         let candidates = [Some(inode), created.filter(|_| opcode == Opcode::MakeDirectory)];
         let mut wanted = candidates
@@ -179,6 +187,12 @@ impl PostOp<'_> {
         let mut after = [self.after_directory(inode)?];
         let names = self.hold_directory(pid, inode, &mut after)?;
         Some([after.as_bytes(), &names].concat())
+    }
+
+    /// Like [`hold_ahead`](Self::hold_ahead), for the directory of `file`.
+    fn hold_parent(&self, pid: Pid, file: u64) -> Option<Vec<u8>> {
+        let directory = self.tree.inodes.get(file).ok()?.parent()?;
+        is_owned(self.tree, pid, directory).then(|| self.hold_ahead(pid, directory))?
     }
 
     /// Makes the spare inodes that a `CREATE` asks for. `request` must have been parsed up to the name.

@@ -1,7 +1,7 @@
 //! Tracks the files and directories that guests hold or have created, and the other directories in which home expects a
 //! creation to succeed.
 //!
-//! A job holds the directories that home gives it, and what it creates in them. A build step holds what it creates. A record
+//! A job holds the directories that home gives it, what it creates in them, and the older files there that it writes. A build step holds what it creates. A record
 //! ends when home reports another process's change to the inode, and all end at a recall.
 
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use afield_fuse_device::tables::{HashMap, HashSet};
 use afield_link::deferred::{NAMES_MAX, is_metadata};
 use afield_link::invalidation::Change;
 use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, MOUNT, NO_XATTRS, PostOpAttributes, field,
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, EXECUTES, HAS_ACLS, HELD, MOUNT, NO_XATTRS, PostOpAttributes, field,
 };
 use afield_link::prefetch::ANY_XATTR;
 use afield_link::sharing::ALIAS_PREFIX;
@@ -116,6 +116,11 @@ impl Record {
         Some(field(self.flags, MOUNT)).filter(|mount| *mount != 0)
     }
 
+    /// Returns whether the mode alone decides if this may be executed, or searched.
+    pub fn executes_by_mode(&self) -> bool {
+        self.kind() == libc::S_IFDIR || self.is_delegated() && self.flags & EXECUTES != 0
+    }
+
     pub fn is_held(&self) -> bool {
         matches!(self.holder, Some(Holder::Job(_) | Holder::Step(_)))
     }
@@ -198,6 +203,13 @@ impl Holdings {
         self.insert(inode, (Some(holder), origin), attributes);
         self.set_flags(inode, flags);
         self.set_new(inode);
+    }
+
+    /// Adds the record of an older file in `parent`, which `holder` holds. Its extended attributes are unknown.
+    pub fn adopt(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: Attributes) {
+        if let Some(origin) = self.inodes.get(&parent).map(|it| it.origin) {
+            self.insert(inode, (Some(holder), origin), attributes);
+        }
     }
 
     fn set_new(&mut self, inode: u64) {

@@ -143,6 +143,19 @@ impl Modifications {
         }
     }
 
+    /// Returns the modifications made by a write that is known to end at the offset `end`.
+    pub fn write(inode: u64, end: u64) -> Self {
+        Self {
+            written: Some((inode, end)),
+            ..Self::set(inode)
+        }
+    }
+
+    /// Returns whether the request is a write at a known offset.
+    pub fn is_placed(&self) -> bool {
+        self.written.is_some()
+    }
+
     /// Records that a FUSE request modifies the entry `name` in `directory`. If the node has the entry
     /// cached, its inode is recorded too.
     ///

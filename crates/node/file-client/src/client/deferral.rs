@@ -24,7 +24,7 @@
 //! The node does not choose times: a file would appear at home with a time from before it was visible, and
 //! make would miss it. Nor does it grant locks: that needs a lease at home, which makes an `open` by another
 //! process wait or fail. The node does not make up listings, whose order and offsets are those of home's file
-//! system, nor the offset of an append.
+//! system.
 //!
 //! Nothing is deferred if
 //!

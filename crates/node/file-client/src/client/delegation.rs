@@ -1,10 +1,13 @@
 //! Answers questions about the files that guests hold, and returns delegations.
 
-use afield_abi::fuse::{AccessRequest, LinkRequest, Opcode, RequestHeader};
-use afield_link::deferred::{ASSIGNED, Delegation, Scope};
+use afield_abi::fuse::{
+    AccessRequest, LinkRequest, Opcode, OpenRequest, RequestHeader, WriteRequest, write_flag,
+};
+use afield_link::deferred::{ASSIGNED, Delegation, HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::post_op::{self, HELD};
+use afield_link::shortcuts::Shortcut;
 use afield_link::wire::WireError;
-use afield_linux::Errno;
+use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 
 use super::answers::answer_attributes;
@@ -12,7 +15,7 @@ use super::stages::{Exchange, Step};
 use super::{Caller, Client};
 use crate::caches::births;
 use crate::caches::holdings::Holder;
-use crate::table::Forwarded;
+use crate::request::Request;
 
 impl Client {
     /// Returns the caller, if the node can predict the results of its changes.
@@ -30,16 +33,100 @@ impl Client {
         Some(self.caches.holdings.role(exchange.inode(), creator)).filter(|holder| *holder != Holder::Nobody)
     }
 
-    /// Answers an `access` that the mode of a held or new file allows its owner.
+    /// Answers an `access` that the mode of a held or new file decides.
     pub(super) fn access_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         self.deferring_caller(exchange)?;
         let record = self.caches.holdings.recent(exchange.inode(), self.now);
         let record = record.filter(|record| record.holder.is_some())?;
-        // The mount may forbid executing a file.
-        let known = if record.kind() == libc::S_IFDIR { 0o7 } else { 0o6 };
+        let known = if record.executes_by_mode() { 0o7 } else { 0o6 };
         let AccessRequest { mask, .. } = exchange.request.record().ok()?;
+        if known == 0o7
+            && record.kind() == libc::S_IFREG
+            && mask == libc::X_OK as u32
+            && record.attributes.mode & 0o111 == 0
+        {
+            return exchange.fail(Errno::EACCES);
+        }
+
         let is_owner = record.attributes.uid == exchange.request.header.uid;
         (is_owner && mask & !(record.attributes.mode >> 6 & known) == 0).then(|| exchange.answer(&[]))?
+    }
+
+    /// Returns the directory of the file that `request` opens, if that is to rewrite the file or to append to it. Databases and
+    /// lock files are opened for reading too, and may have a lease at home for which an `open` must be able to wait.
+    fn directory_of_output(&self, request: &Request<'_>) -> Option<u64> {
+        let OpenRequest { flags, .. } = request.record().ok().filter(|_| request.opcode == Opcode::Open)?;
+        let (access, truncates) = (flags as i32 & libc::O_ACCMODE, flags as i32 & libc::O_TRUNC != 0);
+        let is_output = access == libc::O_WRONLY || access == libc::O_RDWR && truncates;
+        match is_output.then(|| self.caches.kernel_cache.parents(request.header.inode))?[..] {
+            [directory] => Some(directory),
+            _ => None,
+        }
+    }
+
+    /// Lets a job hold an older file that it opens as an output, if it holds the directory.
+    pub(super) fn adopt_output(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let caller = self
+            .deferring_caller(exchange)
+            .filter(|it| it.scope == Scope::Delegation)?;
+        let (inode, holder) = (exchange.inode(), Holder::Job(caller.job));
+        let directory = self.directory_of_output(&exchange.request)?;
+        self.caches.holdings.own(directory, holder, self.now)?;
+
+        // Another name may be outside the tree.
+        let attributes = self.caches.attributes.for_page_cache(inode, self.now);
+        let attributes = attributes.filter(|it| it.links == 1 && it.mode & libc::S_IFMT == libc::S_IFREG)?;
+        if !self.caches.holdings.holds(inode, caller.job)
+            && !self.table.in_flight().any(|other| other.may_disturb(inode))
+        {
+            self.caches.holdings.adopt((directory, inode), holder, attributes);
+        }
+        None
+    }
+
+    /// Returns the bits with which a request that waits for home asks to hold files.
+    pub(super) fn holding_bits(&self, request: &Request<'_>, job: Pid) -> u16 {
+        let holdings = &self.caches.holdings;
+        if request.opcode.changes_names() {
+            return HOLDS
+                | if holdings.holds(request.header.inode, job) {
+                    0
+                } else {
+                    WANTS_DIRECTORY
+                };
+        }
+
+        // Only creations renew a lease.
+        let is_usable =
+            |directory| holdings.holds(directory, job) && holdings.leased(directory, self.now).is_some();
+        match self.directory_of_output(request) {
+            Some(directory) if !is_usable(directory) => HOLDS | WANTS_DIRECTORY,
+            _ => 0,
+        }
+    }
+
+    /// Returns the end of a `WRITE` that appends to a held file, if the node and its kernel agree on the size. Home still appends,
+    /// and invalidates the file if another process has done so too.
+    pub(super) fn end_of_append(&self, request: &Request<'_>) -> Option<u64> {
+        let write: WriteRequest = request
+            .record()
+            .ok()
+            .filter(|_| request.opcode == Opcode::Write)?;
+        let inode = request.header.inode;
+        let is_append =
+            write.flags as i32 & libc::O_APPEND != 0 && write.write_flags & write_flag::CACHE == 0;
+        if !is_append || !self.uses(Shortcut::Delegation) || self.gate.is_invalidating() {
+            return None;
+        }
+
+        self.caches.holdings.job_of(inode)?;
+        let size = self.caches.attributes.for_page_cache(inode, self.now)?.size;
+        let is_certain = size == write.offset
+            && !self
+                .table
+                .in_flight()
+                .any(|other| other.inode == inode && other.opcode == Opcode::Write);
+        is_certain.then(|| size.checked_add(write.size.into()))?
     }
 
     /// Fails the `rmdir` with which some programs find out that they have to empty a directory first.
@@ -69,18 +156,12 @@ impl Client {
             return Ok(());
         };
 
-        // Home has executed that request and the earlier deferred ones. Any other may change the directory, or move it out of the tree.
-        let may_change = |other: &Forwarded| {
-            let touched = &other.touched;
-            touched.is_all()
-                || touched.names().len() == 2
-                || touched.inodes().any(|inode| inode == given.inode)
-        };
+        // Home has executed that request and the earlier deferred ones.
         let is_current = self.caches.is_fresh(given.inode, request.sent_at)
             && !self
                 .table
                 .in_flight()
-                .any(|other| !std::ptr::eq(other, request) && may_change(other));
+                .any(|other| !std::ptr::eq(other, request) && other.may_disturb(given.inode));
         if let Some(creator) = request.creator.filter(|_| is_current) {
             (self.caches.holdings).hold_ahead(given, &all.names, creator.job, (request.sent_at, self.now));
         }

@@ -12,7 +12,7 @@ use afield_fuse_device::kernel_cache::{Contents, Invalidation};
 use afield_fuse_device::tables::HashMap;
 use afield_link::deferred::{ASSIGNED, is_metadata};
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_link::post_op::{ENTRIES_WATCHED, PostOpAttributes, WRITABLE};
+use afield_link::post_op::{ENTRIES_WATCHED, HELD, PostOpAttributes, WRITABLE};
 use afield_linux::Errno;
 use zerocopy::FromBytes;
 
@@ -44,7 +44,14 @@ impl Client {
             |after: &&PostOpAttributes| !passing && self.caches.is_fresh(after.inode, sent.sent_at);
         let fresh: Vec<&PostOpAttributes> = reply.after.inodes.iter().filter(is_fresh).collect();
         let after = (&reply.after.inodes[..], &fresh[..]);
-        let may_hold = !sent.touched.names().iter().any(|(_, name)| is_metadata(name));
+        let given = reply.after.inodes.iter().find(|after| after.flags & HELD != 0);
+        // The kernel locks a directory for a change to its names, but not for an `open`.
+        let is_disturbed =
+            |given: &PostOpAttributes| self.table.in_flight().any(|other| other.may_disturb(given.inode));
+        let may_hold = match sent.opcode {
+            Opcode::Open => !given.is_some_and(is_disturbed),
+            _ => !sent.touched.names().iter().any(|(_, name)| is_metadata(name)),
+        };
         (self.caches.holdings).replied(
             (
                 sent.opcode,

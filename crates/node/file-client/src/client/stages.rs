@@ -4,7 +4,7 @@
 
 use afield_abi::fuse::{AllocateRequest, FileIoctl, Opcode, ReleaseRequest, release_flag};
 use afield_fuse_device::kernel_cache::Contents;
-use afield_link::deferred::{HOLDS, Scope, WANTS_DIRECTORY};
+use afield_link::deferred::Scope;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
 
@@ -116,6 +116,7 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredAttributes, &[SetAttributes], Client::defer),
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename, Rename2], Client::defer),
         always(&[Unlink], Client::note_token),
+        shortcut(S::Delegation, &[Open], Client::adopt_output),
         shortcut(S::Delegation, &[Open], Client::defer),
         shortcut(S::Delegation, &[Access], Client::access_held),
         shortcut(S::Delegation, &[RemoveDirectory], Client::refuse_full_directory),
@@ -223,11 +224,12 @@ impl Client {
     fn note(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (request, inode) = (&exchange.request, exchange.inode());
         self.own_sizes.note(request);
+        let is_placed = self.end_of_append(request).is_some();
         if let Some(contents) = &mut self.contents {
             if request.opcode == Opcode::Write && exchange.context.is_retained {
                 self.caches.written.withhold(inode);
             }
-            let noted = contents.note(request, &mut self.caches.written, self.now);
+            let noted = contents.note(request, is_placed, &mut self.caches.written, self.now);
             if !noted.chunks.is_empty() {
                 self.events.push(Event::SaveWritten(noted.chunks));
             }
@@ -281,15 +283,18 @@ impl Client {
         closed.into_iter().for_each(|inode| self.drop_handles(inode));
         self.caches.answers.invalidate_for(opcode, header.inode);
 
-        let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
+        let touched = match self.end_of_append(request) {
+            Some(end) => Modifications::write(header.inode, end),
+            None => Modifications::by(request, &effect, &self.caches.kernel_cache),
+        };
         self.touch(&touched);
         self.caches.holdings.sent(request, &touched, self.caches.changes);
 
         let caller = self.deferring_caller(exchange);
-        let may_hold = opcode.changes_names() && self.uses(Shortcut::Delegation);
-        if let Some(caller) = caller.filter(|caller| caller.scope == Scope::Delegation && may_hold) {
-            let wants = !self.caches.holdings.holds(header.inode, caller.job);
-            exchange.request.header.padding = HOLDS | if wants { WANTS_DIRECTORY } else { 0 };
+        if let Some(caller) =
+            caller.filter(|it| it.scope == Scope::Delegation && self.uses(Shortcut::Delegation))
+        {
+            exchange.request.header.padding |= self.holding_bits(&exchange.request, caller.job);
         }
         let context = &*exchange.context;
         let mut forwarded = Box::new(Forwarded {

@@ -16,6 +16,7 @@ use super::answers::answer_attributes;
 use super::opens::local_handle;
 use super::stages::{Exchange, Step};
 use crate::attribute_changes::{attributes_after, sets_owner};
+use crate::caches::effects::ReplyEffect;
 use crate::caches::touched::Modifications;
 use crate::request::{Request, encode};
 use crate::table::Purpose;
@@ -28,12 +29,12 @@ impl Client {
             return Some(step);
         }
 
-        let inode = exchange.inode();
+        let (inode, is_placed) = (exchange.inode(), exchange.forwarded.as_ref()?.touched.is_placed());
         match self.write_behind.write(&mut exchange.request, self.now) {
             Err(errno) => return exchange.fail(errno),
             Ok(Some(WriteCompletion::Answer(reply))) => {
                 // The guest continues before home replies, so the caches must reflect the write at once.
-                self.keep_data(&exchange.request);
+                self.keep_data(&exchange.request, is_placed);
                 self.count(Shortcut::WriteBehind);
                 self.outbox.push_back(exchange.for_home());
                 return Some(Step::Reply(reply));
@@ -45,15 +46,25 @@ impl Client {
             Ok(None) => {}
         }
 
-        let data = plainly_written(&exchange.request).filter(|_| self.caches.written.has(inode));
+        if is_placed && is_append(&exchange.request) {
+            // Home may execute later requests first.
+            let touched = Modifications::by(
+                &exchange.request,
+                &ReplyEffect::Nothing,
+                &self.caches.kernel_cache,
+            );
+            self.touch(&touched);
+            exchange.forwarded.as_mut()?.touched = touched;
+        }
+        let data = placed_data(&exchange.request, false).filter(|_| self.caches.written.has(inode));
         exchange.forwarded.as_mut()?.written = data.map(|(offset, data)| (offset, data.to_vec()));
         self.forward(exchange)
     }
 
     /// Keeps the data of a `WRITE` that the node answers.
-    fn keep_data(&mut self, request: &Request<'_>) {
+    fn keep_data(&mut self, request: &Request<'_>, is_placed: bool) {
         let inode = request.header.inode;
-        match plainly_written(request) {
+        match placed_data(request, is_placed) {
             Some((offset, data)) => self.caches.written.write(inode, offset, data),
             None => self.caches.written.forget(inode),
         }
@@ -93,7 +104,7 @@ impl Client {
             self.send_ranges(lost);
             return exchange.fail(Errno::EIO);
         };
-        self.keep_data(&exchange.request);
+        self.keep_data(&exchange.request, false);
 
         let wal_header = super::wal_headers::take_header(record.offset, data, &mut ranges);
         if !ranges.is_empty() {
@@ -174,9 +185,14 @@ impl Client {
     }
 }
 
-/// Returns the offset and data of a `WRITE`. Returns `None` for an append, whose offset only home knows.
-fn plainly_written<'a>(request: &'a Request<'_>) -> Option<(u64, &'a [u8])> {
+fn is_append(request: &Request<'_>) -> bool {
+    request
+        .record()
+        .is_ok_and(|write: WriteRequest| write.flags & libc::O_APPEND as u32 != 0)
+}
+
+/// Returns the offset and data of a `WRITE`. Only home knows the offset of an append, unless that `is_placed`.
+fn placed_data<'a>(request: &'a Request<'_>, is_placed: bool) -> Option<(u64, &'a [u8])> {
     let (write, data) = WriteRequest::read_from_prefix(request.body()).ok()?;
-    let is_plain = write.flags & libc::O_APPEND as u32 == 0;
-    (is_plain && data.len() == write.size as usize).then_some((write.offset, data))
+    ((is_placed || !is_append(request)) && data.len() == write.size as usize).then_some((write.offset, data))
 }

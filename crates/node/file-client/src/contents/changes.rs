@@ -37,8 +37,14 @@ impl Contents {
         self.writers.confirm(inode);
     }
 
-    /// Records a request that opens, changes or closes a writable file.
-    pub fn note(&mut self, request: &Request<'_>, written: &mut WrittenData, now: Instant) -> Noted {
+    /// Records a request that opens, changes or closes a writable file. `is_placed` is true for an append whose offset is known.
+    pub fn note(
+        &mut self,
+        request: &Request<'_>,
+        is_placed: bool,
+        written: &mut WrittenData,
+        now: Instant,
+    ) -> Noted {
         let (inode, mut noted) = (request.header.inode, Noted::default());
         match request.opcode {
             Opcode::Open => {
@@ -65,7 +71,7 @@ impl Contents {
                     self.writers
                         .note_size(inode, write.offset.saturating_add(write.size.into()));
                     // Other data is kept once the write is known to succeed, and where it goes.
-                    if write.flags as i32 & libc::O_APPEND != 0 || !written.has(inode) {
+                    if write.flags as i32 & libc::O_APPEND != 0 && !is_placed || !written.has(inode) {
                         written.forget(inode);
                         written.write(inode, write.offset, data);
                     }

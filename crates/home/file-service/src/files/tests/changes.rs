@@ -8,8 +8,8 @@ use afield_abi::fuse::{
     OpenRequest, ROOT_INODE, Rename2Request, RenameRequest,
 };
 use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HAS_BIRTH_TIME, MOUNT, NO_CAPABILITIES, NO_XATTRS, OPENS,
-    PostOpAttributes,
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, EXECUTES, HAS_ACLS, HAS_BIRTH_TIME, MOUNT, NO_CAPABILITIES,
+    NO_XATTRS, OPENS, PostOpAttributes,
 };
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
@@ -35,7 +35,7 @@ fn check_post_op(client: &Client, after: &[PostOpAttributes]) -> Vec<(u64, u32)>
         // These depend on this machine's file system and its free space.
         (
             after.inode,
-            after.flags & !(HAS_BIRTH_TIME | DEFERRABLE | HAS_ACLS | NO_XATTRS | MOUNT | OPENS),
+            after.flags & !(HAS_BIRTH_TIME | DEFERRABLE | HAS_ACLS | NO_XATTRS | EXECUTES | MOUNT | OPENS),
         )
     };
     after.iter().map(one).collect()
