@@ -440,6 +440,27 @@ fn a_copy_follows_a_rename_and_has_both_streams() {
 }
 
 #[test]
+fn the_files_in_an_own_directory_are_kept_under_their_names() {
+    let mut arena = arena("");
+    arena.write("publishes.py", script!("spooling/publishes.py"));
+    let job = start(&arena, r#"AFIELD_OWN=. exec "$@" python3 publishes.py 2> said"#);
+    let guest = until_guest(&arena, "(made ");
+    arena.stop_relay();
+    until_reported(&arena);
+
+    let name = fs::read_to_string(format!("/proc/{}/comm", guest.as_raw_nonzero())).unwrap();
+    let count = name.trim().strip_prefix("made ").unwrap();
+    kill_agent(&arena, &job, true);
+    arena.start_relay(&[]);
+    let check = format!(
+        r#""$@" true && (for n in $(seq {count}); do grep -qsx "result $n" out/$n $(find copies -name $n) || exit; done)"#
+    );
+    until_recovered(&arena, &check);
+    job.wait().expect_exit(125);
+    arena.expect_clean();
+}
+
+#[test]
 fn a_write_in_flight_is_kept_beyond_the_limit() {
     let mut arena = arena(",spool=16K");
     let job = start(&arena, r#"exec "$@" python3 work.py floods"#);
