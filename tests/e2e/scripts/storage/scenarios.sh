@@ -79,6 +79,8 @@ os.symlink(home, "link"); os.chmod("..", 0o500); os.chmod(".", 0)'
     (($(stored program) > 0))
 
     plain --scratch cp data changed
+    # The records of outages are not data that a restore has replaced.
+    mkdir -p h/state/afield/removed/{outages,stale-reads}
     says '^changes of --scratch +4.* MiB +afield changes ' afield storage big; cat said
     grep -Eq '^copies of temporary files +2.* MiB +afield node clear big$' said
     fails grep undelivered said

@@ -7,6 +7,8 @@ use afield_daemon::{bridge, stored};
 use afield_link::resources::{StorageRequest, Stored};
 use afield_proto::text::bytes;
 use afield_text::{printable, shown_path};
+use afield_undelivered::snapshots::Snapshots;
+use afield_undelivered::stale_reads::StaleReads;
 use serde_json::json;
 
 use super::cache;
@@ -108,7 +110,10 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
         .iter()
         .map(|path| stored::measure_writes(path))
         .sum::<Result<_, _>>()?;
-    let replaced = stored::measure_contents(&removed, |path| path != undelivered.path())?;
+    let (snapshots, stale) = (Snapshots::new(&removed), StaleReads::new(&removed));
+    let others = [undelivered.path(), snapshots.path(), stale.path()];
+    let replaced = stored::measure_contents(&removed, |path| !others.contains(&path))?;
+    let others = others.map(|path| format!("`{}`", path.file_name().unwrap_or_default().display()));
 
     let files = Vec::from_iter(settings.records().into_iter().map(absolute));
     let records = files
@@ -137,7 +142,7 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
         ("undelivered", "undelivered writes", writes, "check `afield recover`, then add --discard".to_owned()),
         ("scratch", "changes of --scratch", changes, "afield changes --keep, or --discard".to_owned()),
         ("checkpoints", "periodic checkpoints", all(&checkpoints)?, delete(&checkpoints, idle)),
-        ("replaced", "data that restores replaced", replaced, format!("delete all but `undelivered` in {}", shown_path(&removed))),
+        ("replaced", "data that restores replaced", replaced, format!("delete all but {} in {}", others.join(", "), shown_path(&removed))),
         ("restricted", "caches of restricted jobs", all(&restricted)?, delete(&restricted, idle)),
         ("records", "records that speed up jobs", records, format!("delete {}{idle}", joined(&files))),
         ("bench", "projects of `afield bench`", all(&bench)?, delete(&bench, "")),
