@@ -15,7 +15,7 @@ mkdir ../plain ../next; cp afield.toml ../plain; cp afield.toml ../next
 (cd ../plain; afield init --approve; git init -q; applies)
 rm -rf ../plain; mv ../next ../plain
 unapproved plain
-(cd ../plain; afield init --approve; rm afield.toml; git clone -q ../main .)
+(cd ../plain; afield init --approve; rm -r ./*; git clone -q ../main .)
 unapproved plain
 
 # A project keeps it when git makes its directory again, but not when the repository is replaced.

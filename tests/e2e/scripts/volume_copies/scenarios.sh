@@ -125,6 +125,7 @@ as_the_job_would() {
     expect "$(stat -c %a v/inner v/inner/a.csv | xargs)" '775 664'
 
     echo same > v/b.csv
+    run true
     silent in_volume 'echo same > b.csv'
 }
 
