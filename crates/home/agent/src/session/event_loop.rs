@@ -71,7 +71,8 @@ impl Iterator for EventLoop {
                 return Some(event);
             }
             if let Some(reason) = self.session.guests.ending().reason() {
-                self.unreported_reads.finish(&self.session.outages);
+                self.unreported_reads
+                    .finish(&self.session.outages, reason.was_down);
                 let deadline = self.shutdown_deadline.insert(Instant::now() + SHUTDOWN_TIMEOUT);
                 self.session.deaths.close_files(*deadline);
                 return Some(Event::Ended {

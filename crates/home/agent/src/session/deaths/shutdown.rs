@@ -87,7 +87,7 @@ impl Deaths {
     /// Notifies a deputy that the connection to its node has ended. The deputy's guest is therefore gone, or
     /// will never start.
     fn dismiss_at_end(&self, entry: &DeputyEntry) {
-        let Some(EndReason { why, stopped }) = self.guests.ending().reason().cloned() else {
+        let Some(EndReason { why, stopped, .. }) = self.guests.ending().reason().cloned() else {
             return;
         };
 

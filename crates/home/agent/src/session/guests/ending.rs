@@ -19,6 +19,8 @@ pub(crate) struct EndReason {
     /// Whether the session ended because the agent is shutting down. If so, the node's jobs must not be
     /// restarted.
     pub stopped: bool,
+    /// Whether the connection had been lost. Afterwards it looks so in any case, because the end closes it.
+    pub was_down: bool,
 }
 
 /// Replies that are held back, and must reach the node before an orderly end.
@@ -90,6 +92,7 @@ impl Ending {
         let reason = EndReason {
             why: why.clone(),
             stopped: matches!(error, SessionError::Stopped),
+            was_down: !self.is_over() && self.writer.status().is_some_and(|link| link.down.is_some()),
         };
         let deputies = self.deputies.lock();
         if self.reason.set(reason).is_err() {

@@ -132,10 +132,10 @@ impl UnreportedReads {
         Ok(())
     }
 
-    /// Call when the session has ended, before its deputies are dismissed.
-    pub(crate) fn finish(&mut self, outages: &Outages) {
+    /// Call when the session has ended, before its deputies are dismissed. `was_down` describes the connection before that end.
+    pub(crate) fn finish(&mut self, outages: &Outages, was_down: bool) {
         self.outage.take_if(Outage::is_reported);
-        let is_doubtful = |link: &Status| link.down.is_some() || link.silent >= DOUBTFUL_SILENCE;
+        let is_doubtful = |link: &Status| was_down || link.silent >= DOUBTFUL_SILENCE;
         let link = outages.link.writer().status().filter(is_doubtful);
 
         let has_snapshot = self.wanted != Wanted::Absent;
