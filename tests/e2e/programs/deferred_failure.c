@@ -2,7 +2,7 @@
 //
 // The test steps the program through two pipes of the node's kernel, which work while home is stopped. It opens
 // them as descriptors 10 and 11 in /proc. The file "raced" exists in a second run. With the argument `exclusive`,
-// the creations are exclusive.
+// the creations are exclusive. With `token`, it makes an empty file in advance, and removes that instead.
 #include "check.h"
 
 static bool is_rerun;
@@ -25,6 +25,7 @@ static int create(const char *name) {
 int main(int count, char **arguments) {
     int in[2], out[2];
     if (count > 1 && strcmp(arguments[1], "exclusive") == 0) mode = O_EXCL;
+    bool is_token = count > 1 && strcmp(arguments[1], "token") == 0;
     is_rerun = access("raced", F_OK) == 0;
     // A page fault would wait for home.
     MUST(mlockall(MCL_CURRENT));
@@ -35,12 +36,16 @@ int main(int count, char **arguments) {
 
     if (!is_rerun) MUST(mkdir("d", 0755));
     MUST(close(create("d/first")));
+    if (is_token) {
+        MUST(close(create("d/contested")));
+        MUST(stat("d/contested", &(struct stat){0}));
+    }
     // Only home knows the inode number, so this waits until it has created the file.
     MUST(stat("d/first", &(struct stat){0}));
     step();
 
-    int file = create("d/contested");
-    MUST(write(file, "result", 6));
+    if (is_token) MUST(unlink("d/contested"));
+    else MUST(write(create("d/contested"), "result", 6));
     MUST(write(11, "", 1));
     MUST(unlink("original"));
     puts("done");

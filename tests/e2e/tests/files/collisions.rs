@@ -29,6 +29,22 @@ fn a_lock_that_was_taken_and_released_meanwhile_ends_the_job() {
     arena.expect_clean();
 }
 
+/// The job has made the file, and so has no reason to expect a rival.
+#[test]
+fn a_token_that_was_taken_meanwhile_ends_the_job() {
+    let mut arena = arena();
+    arena.install_program("deferred_failure");
+
+    let claim = job(&arena, "--own d", "exec ../bin/deferred_failure token");
+    for interference in ["rm d/contested", "rm d/contested; : > d/contested"] {
+        let outcome = race(&arena, &claim, interference);
+        outcome.expect_exit(125);
+        assert!(outcome.message().contains("contested"), "{}", outcome.message());
+    }
+    arena.prepare("test -e d/contested");
+    arena.expect_clean();
+}
+
 #[test]
 fn changes_to_other_names_end_no_job() {
     let mut arena = arena();

@@ -15,7 +15,7 @@
 //! A job also waits for [contested](crate::caches::contests) names, and while home has been silent for a second.
 //!
 //! A request [claims](CLAIMS_NAME) the name of an exclusive creation, a directory, a link, a file that it renames and has not made,
-//! and an empty file that it removes and has not made. Any other removal may be a claim too, but the call does not show that.
+//! and a file that it removes and that may be empty. Any other removal may be a claim too, but the call does not show that.
 //!
 //! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits. Without a
 //! [spare inode](crate::spares), a new file's dentry is not
@@ -83,6 +83,10 @@ const TARGET_BYTES_MAX: usize = 1000;
 /// Returns whether a file that is opened with these flags can have write-behind.
 fn writes_behind(flags: i32) -> bool {
     flags & libc::O_ACCMODE != libc::O_RDONLY && flags & (libc::O_DIRECT | libc::O_SYNC) == 0
+}
+
+fn is_empty_file(attributes: &Attributes) -> bool {
+    attributes.mode & libc::S_IFMT == libc::S_IFREG && attributes.size == 0
 }
 
 /// One request, and what is needed to answer it before home has executed it.
@@ -431,8 +435,10 @@ impl Deferral<'_, '_> {
         let inode = self.removable(directory, name)?;
         let before = self.known(inode);
         let is_token = self.client.is_token(inode, self.holder);
+        let is_file = self.held(inode).is_none_or(|it| it.kind() == libc::S_IFREG);
 
-        self.claim(CLAIMS_NAME, is_token);
+        // Even a file that the job has made may be a token that it has put back, and that another process has taken since.
+        self.claim(CLAIMS_NAME, before.is_none_or(|it| is_empty_file(&it)) && is_file);
         self.commit(None)?;
         if let (true, Holder::Job(job)) = (is_token, self.holder) {
             self.client
@@ -659,10 +665,10 @@ impl Client {
             .own(inode, holder, self.now)
             .is_some_and(|record| record.is_new);
         let attributes = self.caches.attributes.for_page_cache(inode, self.now);
-        !is_own && attributes.is_some_and(|it| it.mode & libc::S_IFMT == libc::S_IFREG && it.size == 0)
+        !is_own && attributes.is_some_and(|it| is_empty_file(&it))
     }
 
-    /// Records that a job waits to remove a token. It would otherwise take the token for its own once it has put that back.
+    /// Records that a job waits to remove a token. Its next claim to that name would be likely to collide.
     pub(super) fn note_token(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let caller = self
             .deferring_caller(exchange)
