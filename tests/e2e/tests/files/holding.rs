@@ -255,6 +255,6 @@ fn appended_data_and_new_modes_are_known_on_the_node() {
     let waits = causes
         .flat_map(|cause| ["open", "read", "access"].map(|call| cause["operations"][call]["trips"].as_u64()));
     assert!(waits.flatten().sum::<u64>() < 100, "{all:#}");
-    arena.prepare("cmp native remote; cmp here/log there/log");
+    arena.prepare("cmp native remote; diff -r here there");
     arena.expect_clean();
 }
