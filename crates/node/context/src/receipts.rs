@@ -10,6 +10,7 @@ use afield_guests::status::name_of;
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
 use afield_linux::Pid;
+use afield_pause_points::PausePoint;
 use afield_sync::{Mutex, MutexGuard, rank};
 use afield_undelivered::format::{Outcome, Position};
 use afield_undelivered::ledger::Ledger;
@@ -246,5 +247,9 @@ pub fn refresh(context: &Context, open: &BTreeSet<Target>) {
             receipts.renames.fetch_sub(1, Ordering::AcqRel);
         }
         ask(context);
+
+        if receipts.answers.outstanding.load(Ordering::Acquire) == 0 {
+            PausePoint::SessionSettled.reach();
+        }
     }
 }

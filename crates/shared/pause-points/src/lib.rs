@@ -89,6 +89,8 @@ points! {
     AgentReconnect = "agent-reconnect",
     /// The new connection has reached the session, which has yet to answer.
     SessionReconnect = "session-reconnect",
+    /// A periodic check has listed the open files, and home has answered all requests for receipts.
+    SessionSettled = "session-settled",
 }
 
 impl PausePoint {

@@ -22,7 +22,11 @@ fn start_patient_node(mut arena: Arena) -> Arena {
 
 /// Starts a [`patient_node`] that admits home with these `options`, and installs `work.py`.
 pub fn arena(options: &str) -> Arena {
-    let mut arena = Arena::new(Mode::TCP);
+    prepare(Arena::new(Mode::TCP), options)
+}
+
+/// Like [`arena`], for an arena that has no node yet.
+pub fn prepare(mut arena: Arena, options: &str) -> Arena {
     arena.shorten_timer("write-leases");
     let arena = start_patient_node(arena);
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Ended, Mode, Running, require, script, until};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::outage::{arena, kill_agent, leave, node_keeps, start, until_guest};
+use crate::common::outage::{arena, kill_agent, leave, node_keeps, prepare, start, until_guest};
 
 /// Waits until the file `said` reports a long outage.
 fn until_reported(arena: &Arena) {
@@ -352,9 +352,17 @@ fn the_spool_of_a_killed_reader_is_saved() {
 
 /// Lets a job write during an outage that `fail` then makes final, and checks what the user gets back.
 fn recovers_after(fail: impl FnOnce(&mut Arena, &Running)) {
-    let mut arena = arena("");
+    let mut arena = prepare(Arena::with_pause_points(Mode::TCP), "");
     arena.prepare("echo earlier | tee native.log logs.log native.out > out; python3 work.py native native >> native.out");
     let job = start(&arena, r#"exec "$@" python3 work.py logs >> out"#);
+
+    // A copy has a caveat unless the node has learned where the file ends. The first check may have begun before the files were open.
+    until_guest(&arena, "(logs ready)");
+    for _ in 0..2 {
+        let hold = arena.hold("session-settled");
+        arena.until_held(&hold);
+        arena.release(hold);
+    }
     leave(&mut arena, &["logs"]);
     until("the spool on disk", || {
         (node_keeps(&arena, "first output") && node_keeps(&arena, r#""is_overdue":true"#)).then_some(())
@@ -370,7 +378,7 @@ fn recovers_after(fail: impl FnOnce(&mut Arena, &Running)) {
         cmp native.data copies/*/logs.data; cmp native.out copies/*/out
         [ "$(cat logs.log logs.data out)" = $'earlier\nearlier' ]
         "$1" recover | grep -A3 'python3 work.py logs' | grep "$PWD/logs.log"
-        "$1" recover --to same > said; [ $(grep -c original said) = 0 ]
+        "$1" recover --to same > said; if grep original said >&2; then exit 1; fi
         echo again > logs.data; "$1" recover --to mixed | grep 'logs.data: the original has changed'
         "$1" recover --discard; [ "$("$1" recover --json)" = '[]' ]"#;
     start(&arena, check).wait().expect_exit(0);
