@@ -23,7 +23,7 @@ scenarios! {
     r_workers_use_three_nodes: "Rscript";
     drained_workers_send_a_common_heap_once: "python3";
     siblings_share_their_heap_on_a_node: "python3";
-    a_forked_sibling_notices_an_overwritten_program: "python3";
+    a_forked_sibling_notices_an_overwritten_program: "cc";
     the_workers_of_an_orphan_use_a_node: "bash";
     workers_of_a_lost_node_are_reported: "bash";
     a_spread_job_fails_without_a_program: "bash";
