@@ -238,8 +238,8 @@ pub struct Run {
     #[arg(long, conflicts_with = "spread", hide_short_help = true)]
     pub stay: bool,
     /// Let the job change DIR without waiting for this machine. It can then create files there much faster, as in
-    /// `--own node_modules npm ci`
-    #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::DirPath, hide_short_help = true)]
+    /// `--own node_modules npm ci`. If you name a file instead, such as a database, the job locks it without waiting
+    #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::AnyPath, hide_short_help = true)]
     pub own: Vec<PathBuf>,
     /// Ignore the project's afield.toml
     #[arg(long)]

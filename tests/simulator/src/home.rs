@@ -49,6 +49,10 @@ impl Occupancy for Owner {
     fn owns(&self, _: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool {
         directory().is_some_and(|path| path.starts_with(&self.0))
     }
+
+    fn names_file(&self, _: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool {
+        file().is_some_and(|path| path == self.0)
+    }
 }
 
 /// A request that has been executed, and whose reply has not been sent.
@@ -106,6 +110,7 @@ impl SimulatedAgent {
         };
         let files = FileService::new(root, Some(coherence), Default::default(), options);
         let files = Arc::new(files.expect("a file service"));
+        files.open_files.lock_leases.assume_checked();
         let budget = PrefetchBudget {
             answers_max: 1024,
             bytes_max: 1 << 20,
@@ -142,7 +147,17 @@ impl SimulatedAgent {
     }
 
     /// Takes the next frame from the node.
-    pub fn receive(&mut self, history: &mut History) -> Option<String> {
+    /// `is_leased` tells whether an open has to wait for another node's lease.
+    pub fn receive(&mut self, history: &mut History, is_leased: impl Fn() -> bool) -> Option<String> {
+        let has_no_lease = self.files.open_files.lock_leases.count() == 0;
+        if let Some(Upward::File(request, _)) = self.upward.front()
+            && is_open(request)
+            && self.files.is_in_order(request)
+            && has_no_lease
+            && is_leased()
+        {
+            return None;
+        }
         if let Some(Upward::File(request, _)) = self.upward.front()
             && answered_by(request).is_some_and(|unique| !self.written.contains_key(&unique))
         {
@@ -184,10 +199,18 @@ impl SimulatedAgent {
     }
 
     /// Executes one of the requests that need no order.
-    pub fn start(&mut self, choice: usize, history: &mut History) -> Option<String> {
+    /// `is_leased` tells whether an open has to wait for the named file.
+    pub fn start(
+        &mut self,
+        choice: usize,
+        history: &mut History,
+        is_leased: impl Fn() -> bool,
+    ) -> Option<String> {
         let count = self.unstarted.len();
         let mut indices = (0..count).map(|step| (choice % count + step) % count);
-        let index = indices.find(|index| !must_wait(&self.files.conflicts(&self.unstarted[*index])))?;
+        let must_wait =
+            |request: &[u8]| must_wait(&self.files.conflicts(request)) || is_open(request) && is_leased();
+        let index = indices.find(|index| !must_wait(&self.unstarted[*index]))?;
         let request = self.unstarted.remove(index);
         let mut executed = self.execute(request, history);
         executed.validity = self
@@ -355,6 +378,10 @@ impl SimulatedAgent {
     }
 }
 
+fn is_open(request: &[u8]) -> bool {
+    header_of(request).is_some_and(|header| header.opcode == Opcode::Open as u32)
+}
+
 /// Recalls delegations, and returns whether any has yet to be returned.
 fn must_wait(grants: &[DelegationGrant]) -> bool {
     grants.iter().filter_map(DelegationGrant::recall).count() > 0
@@ -373,6 +400,8 @@ pub struct Process {
     output: BufReader<ChildStdout>,
     pub tokens: Vec<String>,
     pub stores: Vec<Store>,
+    /// Whether it takes record locks instead of `flock`.
+    pub has_record_locks: bool,
 }
 
 impl Process {
@@ -389,6 +418,7 @@ impl Process {
             output,
             tokens: Vec::new(),
             stores: Vec::new(),
+            has_record_locks: false,
         }
     }
 
@@ -432,6 +462,8 @@ impl Process {
             Call::Rename(from, to) => format!("rename\t{from}\t{to}"),
             Call::Link(from, to) => format!("link\t{from}\t{to}"),
             Call::Symlink(path, target) => format!("symlink\t{path}\t{target}"),
+            Call::Lock if self.has_record_locks => "lock-records".to_owned(),
+            Call::Unlock if self.has_record_locks => "unlock-records".to_owned(),
             Call::Lock => "lock".to_owned(),
             Call::Unlock => "unlock".to_owned(),
             Call::Increment => "increment".to_owned(),

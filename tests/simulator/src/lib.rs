@@ -14,7 +14,8 @@
 //! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
 //! compare in the same way, which they usually do.
 //!
-//! Further runs shrink every [`Limit`], have all processes store into `columns` of one mapped file, make the guests `lockers`, are `installs`, or give a job `neighbours`.
+//! Further runs shrink every [`Limit`], have all processes store into `columns` of one mapped file, make the guests `lockers`, are `installs`, give a job `neighbours`,
+//! or count in a `named_file` whose locks the nodes grant.
 //!
 //! Not covered are loads from mappings, record locks in deputies, waits for locks, retained files, mount points, and `/proc`.
 
@@ -25,6 +26,7 @@ mod home;
 mod installs;
 mod kernel;
 mod lockers;
+mod named_file;
 mod neighbours;
 mod node;
 mod oracle;

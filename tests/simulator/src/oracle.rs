@@ -34,6 +34,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use afield_file_service::files::lock_memory::leased;
 use rustix::fs::{Dir, FileType, Mode, OFlags};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -405,6 +406,10 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
         ..State::default()
     };
     let open = || {
+        // Opening a named file would break its lease.
+        if let Some(description) = leased(file) {
+            return rustix::io::dup(&description).expect("a descriptor");
+        }
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK;
         rustix::fs::open(path, flags, Mode::empty()).expect("a backup can open every file")

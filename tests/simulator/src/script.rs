@@ -10,7 +10,7 @@ use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::columns::{self, Store};
 use crate::protocols::{self, Protocol};
-use crate::{installs, lockers, neighbours};
+use crate::{installs, lockers, named_file, neighbours};
 
 pub const NODES: usize = 2;
 pub const GUESTS: usize = 3;
@@ -102,6 +102,8 @@ pub struct Plan {
     pub has_small_limits: bool,
     /// Whether the guests take record locks as a contained job does, instead of `flock`.
     pub has_record_locks: bool,
+    /// Whether the user has named the [file](named_file) that all processes lock.
+    pub has_named_file: bool,
 }
 
 struct Author {
@@ -115,7 +117,7 @@ struct Author {
 }
 
 impl Plan {
-    /// Returns the runs of a seed. The second has small limits, mapped stores or both, lockers, or an installer. A third has neighbours.
+    /// Returns the runs of a seed. The second has small limits, mapped stores or both, lockers, or an installer. A third has neighbours or a named file.
     pub fn all(seed: u64) -> impl Iterator<Item = Self> {
         let first = Self::new(seed);
         let mut second = Self {
@@ -146,7 +148,31 @@ impl Plan {
         let third = seed
             .is_multiple_of(3)
             .then(|| first.beside(&mut Rng::with_seed(seed)));
-        [first, second].into_iter().chain(third)
+        let fourth = (seed % 3 == 1).then(|| first.around_named_file(&mut Rng::with_seed(seed)));
+        [first, second].into_iter().chain(third).chain(fourth)
+    }
+
+    fn around_named_file(&self, random: &mut Rng) -> Self {
+        let mut scripts = vec![Vec::new(); NODES * GUESTS + 1];
+        for (index, script) in scripts.iter_mut().enumerate() {
+            // With fewer rivals, a node keeps the lease for longer.
+            if index == 0 || random.u8(..if index == NODES * GUESTS { 2 } else { 6 }) == 0 {
+                *script = named_file::script(random);
+            }
+        }
+        Self {
+            scripts,
+            intrusion: random.bool().then(named_file::intrusion),
+            shared: None,
+            scopes: [Scope::Delegation; NODES],
+            has_step: [false; NODES],
+            is_owned: true,
+            named: named_file::PATH,
+            disabled: Shortcuts::NONE,
+            has_record_locks: random.u8(..3) == 0,
+            has_named_file: true,
+            ..self.clone()
+        }
     }
 
     fn beside(&self, random: &mut Rng) -> Self {
@@ -253,6 +279,7 @@ impl Plan {
                             | Shortcut::LinkSources
                             | Shortcut::Removals
                             | Shortcut::FreeSpace
+                            | Shortcut::LockLeases
                     ) && random.u8(..10) < share_off
                 })
                 .collect(),
@@ -261,6 +288,7 @@ impl Plan {
             has_outages: seed % 4 == 3,
             has_small_limits: false,
             has_record_locks: false,
+            has_named_file: false,
         };
 
         // Home allows these only on the types of local file systems, which the tree really has.
@@ -282,7 +310,11 @@ impl Plan {
         let has_step = |node: usize| self.scopes[node] == Scope::BuildStep || self.has_step[node];
         match self.scopes[node] {
             Scope::Nothing => true,
-            Scope::Delegation if self.named == installs::TREE || self.has_neighbours => true,
+            Scope::Delegation
+                if self.named == installs::TREE || self.has_neighbours || self.has_named_file =>
+            {
+                true
+            }
             // Home recalls the tree for every rival that waits for it.
             Scope::Delegation if self.is_owned => {
                 !(0..NODES).any(has_step)

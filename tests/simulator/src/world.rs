@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use afield_file_client::Client;
 use afield_file_service::coherence::Coherence;
+use afield_link::shortcuts::Shortcut;
 use fastrand::Rng;
 use tempfile::TempDir;
 
@@ -15,7 +16,7 @@ use crate::node::Node;
 use crate::oracle::History;
 use crate::script::{Call, GUESTS, NODES, Plan};
 use crate::tasks::Task;
-use crate::{Coverage, columns, guest, protocols};
+use crate::{Coverage, columns, guest, named_file, protocols};
 
 /// Number of choices that find nothing to do, after which every action is tried in turn.
 const MISSES_MAX: usize = 200;
@@ -78,6 +79,7 @@ pub struct World<'a> {
     intrusion: Option<Call>,
     is_shared: bool,
     has_outages: bool,
+    has_named_file: bool,
     history: History,
     now: Instant,
     events: usize,
@@ -105,13 +107,18 @@ impl<'a> World<'a> {
     pub fn new(plan: &Plan, tree: TempDir, processes: &'a mut [Process; 2]) -> Self {
         let (history, now) = (History::new(tree.path()), Instant::now());
         let coherence = Coherence::without_thread().expect("fanotify or inotify");
+        // Requests for leases would change the schedules of the seeds that have found faults.
+        let is_off = |it: &Shortcut| {
+            plan.disabled.contains(*it) || *it == Shortcut::LockLeases && !plan.has_named_file
+        };
+        let disabled = Shortcut::ALL.iter().copied().filter(is_off).collect();
         let machine = |index: usize| {
             let has_cache = plan.has_content_cache[index];
             let node = Rc::new(Node::new(
                 history.root,
                 (plan.scopes[index], plan.has_step[index]),
                 has_cache,
-                plan.disabled,
+                disabled,
                 now,
             ));
             let thread = |guest: usize| {
@@ -146,6 +153,7 @@ impl<'a> World<'a> {
         let mut scripts = plan.scripts[NODES * GUESTS..].iter();
         let processes = processes.each_mut().map(|process| {
             process.enter(tree.path());
+            process.has_record_locks = plan.has_named_file && plan.has_record_locks;
             (
                 process,
                 scripts.next().into_iter().flatten().rev().cloned().collect(),
@@ -160,6 +168,7 @@ impl<'a> World<'a> {
             intrusion: plan.intrusion.clone(),
             is_shared: plan.shared.is_some(),
             has_outages: plan.has_outages,
+            has_named_file: plan.has_named_file,
             history,
             now,
             events: 0,
@@ -310,6 +319,7 @@ impl<'a> World<'a> {
         let [(at_home_process, at_home_script), (other_process, other_script)] = &mut self.processes;
         let is_connected = node.state.borrow().is_connected;
 
+        let is_leased = || self.has_named_file && named_file::open_would_block(self.tree.path());
         let silent = |has_happened: bool| has_happened.then(String::new);
         let at_home = |text: Option<String>| text.map(|text| format!("home {text}"));
         let text = match action {
@@ -318,6 +328,7 @@ impl<'a> World<'a> {
             Action::Invalidate => silent(machine.notifier.step()),
             Action::Work => node.work(choice),
             Action::Evict => node.kernel.evict(choice).map(|inode| format!("evicts {inode:x}")),
+            Action::CallAtHome if at_home_script.last().is_some_and(named_file::opens) && is_leased() => None,
             Action::CallAtHome => (!at_home_script.is_empty()).then(|| {
                 let Some(call) = at_home_process.step(at_home_script) else {
                     return String::new();
@@ -369,8 +380,11 @@ impl<'a> World<'a> {
             Action::Deliver => session
                 .transmit(choice % 2 == 0, history.now)
                 .map(|(frame, sent_at)| node.receive(frame, sent_at)),
-            Action::Receive => at_home(session.receive(history)),
-            Action::Execute => at_home(session.start(choice, history)),
+            Action::Receive => at_home(session.receive(history, is_leased)),
+            Action::Execute => at_home(session.start(choice, history, is_leased)),
+            Action::Reply if session.files.open_files.lock_leases.check(self.now) => {
+                Some("home recalls or ends a lease".to_owned())
+            }
             Action::Reply => at_home(session.finish(choice, history.now)),
             Action::Poll => {
                 session.files.cache.revalidate_shared(Instant::now());
@@ -397,8 +411,9 @@ impl<'a> World<'a> {
             session.files.open_files.close_all();
             // Home cannot copy a removed link source that is being written.
             // Whether a change is late depends on the real clock.
-            let is_excused =
-                action == Action::Cut || text.contains("Text file busy") || text.contains("was delayed");
+            // So does whether a lease is returned in time.
+            let excuses = ["Text file busy", "was delayed", "did not answer"];
+            let is_excused = action == Action::Cut || excuses.iter().any(|excuse| text.contains(excuse));
             if machine.is_exact && !is_excused {
                 node.kernel
                     .violation

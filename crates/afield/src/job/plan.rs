@@ -193,20 +193,23 @@ fn check_combinations(arguments: &Run, settings: &Settings) -> Result<(), Failur
     Err(Failure::internal(why))
 }
 
-/// Returns the directories that are `given`, or else those of the setting, and those of the project.
+/// Returns the directories and files that are `given`, or else those of the setting, and those of the project.
 fn own_directories(
     given: &[PathBuf],
     settings: &Settings,
     added: &Additions,
 ) -> Result<Vec<PathBuf>, Failure> {
-    let resolve = |name: &Path| future_directory(&std::path::absolute(name)?);
+    let resolve = |name: &Path| match name.is_file() {
+        true => std::fs::canonicalize(name),
+        false => future_directory(&std::path::absolute(name)?),
+    };
     let checked = given.iter().map(|name| {
-        let remedy = "name a directory in which the job makes files";
+        let remedy = "name a directory in which the job makes files, or a file that it locks";
         resolve(name)
             .map_err(|error| Failure::internal(format!("--own {}: {error}; {remedy}", name.display())))
     });
 
-    // The setting applies in every working directory, so its entries need not be directories here.
+    // The setting applies in every working directory, so its entries need not be valid here.
     let configured = settings.own.value.iter().filter(|_| given.is_empty());
     let others = configured
         .flat_map(|name| resolve(name.as_ref()))

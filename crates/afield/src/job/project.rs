@@ -147,7 +147,7 @@ impl Merger<'_> {
             own: project
                 .own
                 .iter()
-                .filter_map(|entry| self.locate(entry.get_ref()))
+                .filter_map(|entry| self.locate_own(entry.get_ref()))
                 .collect(),
             container: self.container(&project)?,
         })
@@ -218,6 +218,15 @@ impl Merger<'_> {
             return None;
         }
         Some(target)
+    }
+
+    /// Like [`locate`](Self::locate), but an entry of `own` may also be a regular file.
+    fn locate_own(&mut self, entry: &Path) -> Option<PathBuf> {
+        let path = self.path_of(entry);
+        match path.is_file() && target_of(&path) == path {
+            true => Some(path),
+            false => self.locate(entry),
+        }
     }
 
     fn volumes(&mut self, project: &Project) -> Result<(Vec<PathBuf>, Vec<Selection>), Failure> {

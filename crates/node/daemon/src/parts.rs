@@ -201,6 +201,10 @@ impl FuseActions for Actions {
         self.0.retained().spill(&self.0, inode).map(drop)
     }
 
+    fn return_leases(&self, pid: Pid) {
+        home::return_leases(&self.0, pid);
+    }
+
     fn report_opens(&self) {
         home::report_opened(&self.0);
         home::cached_opens::note_exit(&self.0);

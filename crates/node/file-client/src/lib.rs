@@ -13,7 +13,7 @@
 //! | modules | purpose |
 //! |---|---|
 //! | [`request`] | FUSE requests and replies |
-//! | `attribute_changes`, `free_space`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
+//! | `attribute_changes`, `free_space`, `lock_leases`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
 //! | `caches` | what home has said about names and inodes, and what guests have changed since |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
 //! | `clock` | the time at home |
@@ -30,6 +30,7 @@ mod clock;
 pub mod contents;
 mod free_space;
 mod gate;
+mod lock_leases;
 mod locks;
 mod own_sizes;
 pub mod page_snapshots;

@@ -44,6 +44,8 @@ pub enum Entry {
     Reopen { key: OpenKey, sent_at: u64 },
     /// A request to close the idle file with this handle of home until its next use.
     Suspend(u64),
+    /// A request for the lease of this inode.
+    Lease(u64),
     /// A request for the hashes of a part of a file.
     Hashes(Query),
     /// A read for the content cache.
@@ -210,6 +212,10 @@ impl Table {
             Entry::Forwarded(request) => Some(request),
             _ => None,
         }
+    }
+
+    pub fn asks_for_lease(&self, unique: u64) -> bool {
+        matches!(self.entries.get(&unique), Some(Entry::Lease(_)))
     }
 
     /// Removes a request if it is a forwarded one.

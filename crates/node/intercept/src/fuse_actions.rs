@@ -34,4 +34,7 @@ pub trait FuseActions: Debug + Send + Sync {
 
     /// Tells home which files guests have opened from the cache. This must precede the report of an exit.
     fn report_opens(&self);
+
+    /// Returns the leases of locks if guest `pid`, which has ended, is the first process of its job.
+    fn return_leases(&self, pid: Pid);
 }

@@ -217,6 +217,7 @@ pub fn record_fork(calls: &Calls, maker: Pid, pid: Pid, exit_signal: Option<i32>
 /// Reports a guest's exit, first to home and then to the guest's parent.
 pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
     PausePoint::SessionExit.reach();
+    calls.fuse.return_leases(pid);
     let _order = calls.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = calls.families.lock().ended(pid, status, usage);

@@ -45,6 +45,8 @@ pub enum Delegation {
     /// Home's clock, in nanoseconds since 1970. The node keeps it running, and returns it to tell home that it has deferred the
     /// following requests at that time or later.
     Clock(u64),
+    /// The [lease](crate::lock_leases) of this inode.
+    Locks(u64),
 }
 
 /// The encoding of a [`Delegation`].
@@ -64,6 +66,7 @@ impl Delegation {
             Self::Spares => (2, 0),
             Self::Sources(number) => (3, number),
             Self::Clock(time) => (4, time),
+            Self::Locks(inode) => (5, inode),
         };
         DelegationRecord { kind, number }
     }
@@ -76,6 +79,7 @@ impl Delegation {
             (2, 0) => Some(Self::Spares),
             (3, number) => Some(Self::Sources(number)),
             (4, time) => Some(Self::Clock(time)),
+            (5, inode) => Some(Self::Locks(inode)),
             _ => None,
         }
     }

@@ -49,6 +49,7 @@ pub mod frame;
 pub mod identity;
 pub mod invalidation;
 pub mod invitation;
+pub mod lock_leases;
 pub mod message;
 pub mod migration;
 pub mod origin;

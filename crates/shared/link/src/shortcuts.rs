@@ -98,6 +98,8 @@ shortcuts! {
     WriteBehind "write-behind",
     /// Merges small consecutive writes.
     Coalescing "coalescing",
+    /// Grants the locks of a file that the user has named, and opens it again.
+    LockLeases "lock-leases",
     /// Completes an unlock before home has executed it, also a contained job's by a downgrade or `close`.
     UnlockBehind "unlock-behind",
     /// Knows that a removed name is absent, and that a new directory is empty.
@@ -137,7 +139,7 @@ shortcuts! {
 }
 
 /// Shortcuts of earlier releases, which settings may still name.
-const REMOVED: [&str; 3] = ["dated-changes", "lock-leases", "prefetch-new-directories"];
+const REMOVED: [&str; 2] = ["dated-changes", "prefetch-new-directories"];
 
 impl Shortcut {
     /// Returns the shortcut that the ID of a [`Prefetch`](crate::frame::Kind::Prefetch) frame stands for.
@@ -205,7 +207,7 @@ mod tests {
         }
         assert_eq!("".parse(), Ok(Shortcuts::NONE));
         assert_eq!(
-            "dated-changes,lock-leases,prefetch-new-directories".parse(),
+            "dated-changes,prefetch-new-directories".parse(),
             Ok(Shortcuts::NONE)
         );
         assert!("contents,fast".parse::<Shortcuts>().is_err());

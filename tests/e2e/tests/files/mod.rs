@@ -14,6 +14,7 @@ mod live_names;
 mod lock_memory;
 mod mapped_stores;
 mod moved_directories;
+mod named_files;
 mod quiet_directories;
 mod shared_files;
 mod trees;

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::time::{Duration, SystemTime};
 
 use afield_simulator::{page_bytes, pages, set_page_bytes};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FlockOperation, Mode, OFlags};
 
 /// Adds one to the number in a file's first page, and returns the old value.
 fn increment(file: &File) -> io::Result<u32> {
@@ -17,6 +17,13 @@ fn increment(file: &File) -> io::Result<u32> {
     }
     let value = u32::from_ne_bytes(bytes);
     file.write_all_at(&pages(value + 1, 1), 0).map(|()| value)
+}
+
+fn lock_records(file: Option<&File>, operation: FlockOperation) -> io::Result<()> {
+    Ok(rustix::fs::fcntl_lock(
+        file.ok_or(io::ErrorKind::NotFound)?,
+        operation,
+    )?)
 }
 
 fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<u32> {
@@ -36,9 +43,12 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<u32> {
     };
 
     let result = match *words {
-        ["increment"] => return increment(&target("-")?),
+        // Closing a duplicate would release the record locks.
+        ["increment"] => return increment(open.as_ref().ok_or(io::ErrorKind::NotFound)?),
         ["lock"] => target("-")?.try_lock().map_err(io::Error::from),
         ["unlock"] => target("-")?.unlock(),
+        ["lock-records"] => lock_records(open.as_ref(), FlockOperation::NonBlockingLockExclusive),
+        ["unlock-records"] => lock_records(open.as_ref(), FlockOperation::Unlock),
         ["cd", path] => std::env::set_current_dir(path),
         ["open", path, flags] => open_path(path, number(flags)).map(|file| *open = Some(file)),
         ["close"] => open.take().map(drop).ok_or(io::ErrorKind::NotFound.into()),

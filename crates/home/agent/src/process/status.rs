@@ -32,6 +32,8 @@ pub struct EntryStatus {
     pub exit_gate: Option<ExitGate>,
     /// The deputy has offered a [thread that keeps its locks](super::lock_keeper).
     pub has_lock_keeper: bool,
+    /// Whether the deputy has died before taking a record lock that its node had granted.
+    pub has_missed_lock: bool,
     /// The guest has sent `SIGSTOP`, so its waits may report a stop that no poll has found yet.
     pub has_sent_stop: bool,
     /// The stop that the node has last requested has ended there, so the deputy is due a `SIGCONT`.
@@ -48,11 +50,12 @@ pub struct EntryStatus {
 impl EntryStatus {
     /// Returns whether the deputy may have record locks that no keeper is holding.
     pub fn has_unkept_locks(&self) -> bool {
-        !self.locks.is_empty()
-            && self
-                .exit_gate
-                .as_ref()
-                .is_none_or(|gate| gate.kept_locks.is_none())
+        self.has_missed_lock
+            || !self.locks.is_empty()
+                && self
+                    .exit_gate
+                    .as_ref()
+                    .is_none_or(|gate| gate.kept_locks.is_none())
     }
 
     /// Records a fork, and gives `child` what it inherits.

@@ -1,5 +1,6 @@
 //! The interfaces through which the file service, the access rules and the lock service ask about a session.
 
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
@@ -8,6 +9,8 @@ use afield_linux::Pid;
 
 use super::Session;
 use super::export::confinement::Owner;
+use super::export::delegation::named_trees;
+use crate::process::undo;
 
 impl Occupancy for Session {
     fn has_guests(&self) -> bool {
@@ -22,6 +25,23 @@ impl Occupancy for Session {
             .and_then(|deputy| deputy.job_record.holdings.get());
         let trees = holdings.map_or(&[][..], |holdings| &holdings.directories);
         !trees.is_empty() && directory().is_some_and(|path| trees.iter().any(|tree| path.starts_with(tree)))
+    }
+
+    fn names_file(&self, pid: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool {
+        // Recording a change for a checkpoint opens the file, and could not wait for its lease.
+        let deputy = self.guests.deputy(pid).filter(|deputy| {
+            !deputy.job_record.has_returned_trees.load(Ordering::SeqCst) && undo::recorder_of(pid).is_none()
+        });
+        let Some(holdings) = deputy.as_ref().and_then(|it| named_trees(&it.job_record)) else {
+            return false;
+        };
+
+        // Of a database's companions, SQLite locks only this one.
+        let is_named = |path: &[u8]| holdings.directories.iter().any(|it| it.as_bytes() == path);
+        file().is_some_and(|path| {
+            let path = path.as_os_str().as_bytes();
+            is_named(path) || path.strip_suffix(b"-shm").is_some_and(is_named)
+        })
     }
 }
 

@@ -7,6 +7,7 @@ use afield_abi::fuse::{
 };
 use afield_file_service::files::FileService;
 use afield_link::deferred::is_deferred;
+use afield_link::lock_leases::LOCK_LEASE;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
@@ -49,7 +50,7 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
         }
         Opcode::SetLock | Opcode::SetLockWait => {
             let (lock, _) = LockRequest::read_from_prefix(body).ok()?;
-            facts.unawaited = lock.flags & LOCK_ASYNC != 0;
+            facts.unawaited = lock.flags & (LOCK_ASYNC | LOCK_LEASE) != 0;
         }
         Opcode::Write => {
             let (write, _) = WriteRequest::read_from_prefix(body).ok()?;

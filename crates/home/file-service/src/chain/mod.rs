@@ -163,7 +163,10 @@ pub struct Next<'a> {
 impl<'a> Next<'a> {
     /// Makes an open of the file of `description` duplicate it, which does not break its lease.
     pub(crate) fn sharing(self, description: Option<&'a Description>) -> Self {
-        Self { description, ..self }
+        Self {
+            description: description.or(self.description),
+            ..self
+        }
     }
 }
 

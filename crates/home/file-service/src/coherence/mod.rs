@@ -222,6 +222,8 @@ struct Listener {
     writable_directories: writable_directories::WritableDirectories,
     /// Whether a recall of the node's files has yet to be sent.
     has_recall: bool,
+    /// The inodes whose leases are recalled in the next frame.
+    lock_recalls: HashSet<u64>,
     /// Set from the node's first delegation on.
     unseen: Option<unseen::UnseenChanges>,
     /// A callback that sends the pending file cache invalidations to this node.
@@ -234,6 +236,7 @@ impl Listener {
     /// Returns whether something has to be sent without waiting for a frame.
     fn has_news(&self) -> bool {
         match self.is_resting {
+            _ if !self.lock_recalls.is_empty() => true,
             true => self.log.has_backlog(&self.end),
             false => self.log.has_pending(&self.end) || self.has_recall,
         }

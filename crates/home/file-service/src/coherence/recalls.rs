@@ -124,6 +124,17 @@ impl Delegations {
         !is_holding
     }
 
+    /// Sends recalls for the [leases](afield_link::lock_leases) of `inodes`, and any that are pending.
+    pub(crate) fn recall_locks(&self, inodes: &[u64]) {
+        let Some(coherence) = self.coherence.upgrade() else {
+            return;
+        };
+        if let Some(listener) = coherence.lock().listeners.get_mut(&self.session) {
+            listener.lock_recalls.extend(inodes);
+        }
+        coherence.send_recall(self.session, false);
+    }
+
     /// Records that the node has returned its files, or is gone.
     pub(crate) fn take_back(&self) {
         let mut state = self.state.lock();
@@ -141,7 +152,10 @@ impl Coherence {
             return;
         };
         listener.has_recall |= is_new;
-        let notifier = listener.notifier.clone().filter(|_| listener.has_recall);
+        let notifier = listener
+            .notifier
+            .clone()
+            .filter(|_| listener.has_recall || !listener.lock_recalls.is_empty());
         drop(state);
         notifier.inspect(|notify| notify());
     }

@@ -39,6 +39,7 @@ impl Coherence {
                 hot_from: 0,
                 writable_directories: WritableDirectories::default(),
                 has_recall: false,
+                lock_recalls: Default::default(),
                 unseen: None,
                 notifier: None,
                 is_resting: false,
@@ -583,6 +584,9 @@ impl Piggyback for InvalidationSource {
         if listener.has_recall {
             listener.has_recall = invalidation::append_recall(&mut news.changes, Delegation::Files).is_err();
         }
+        (listener.lock_recalls).retain(|inode| {
+            invalidation::append_recall(&mut news.changes, Delegation::Locks(*inode)).is_err()
+        });
         if let Some(unseen) = &mut listener.unseen {
             unseen.append_recall(&mut news.changes);
         }

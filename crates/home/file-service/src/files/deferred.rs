@@ -161,11 +161,23 @@ impl Deferral {
             Opcode::Unlink | Opcode::RemoveDirectory => ("remove", None),
             // Both records begin with the new directory.
             Opcode::Rename | Opcode::Rename2 => ("rename", request.record::<u64>().ok()),
+            Opcode::SetLock => return Some(self.describe_lost_lock(header.inode, errno)),
             Opcode::Open => ("open", None),
             _ => ("change", None),
         };
         other.inspect(|inode| self.cache.invalidate(*inode));
         Some(self.fail(action, header.inode, name, errno))
+    }
+
+    /// Describes the failure of a lock that the node has granted. `ETIMEDOUT` stands for the end of its lease.
+    pub fn describe_lost_lock(&self, inode: u64, errno: afield_linux::Errno) -> String {
+        let cause = match errno {
+            afield_linux::Errno::ETIMEDOUT => {
+                "another process has opened it while the node did not answer".to_owned()
+            }
+            _ => io::Error::from(errno).to_string(),
+        };
+        format!("cannot lock {:?}: {cause}", self.tree.shown_path(inode, None))
     }
 
     /// Corrects what the node has assumed about a request that has succeeded.

@@ -13,6 +13,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use afield_abi::fuse::{FileLock, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
+use afield_link::deferred::is_deferred;
+use afield_link::lock_leases::LOCK_LEASE;
 use afield_linux::Pid;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -21,7 +23,7 @@ use zerocopy::IntoBytes;
 use super::decode::{Reply, RequestCursor};
 use super::inodes::stat_descriptor;
 use super::open::{Open, OpenFile};
-use super::owner_locks::Owner;
+use super::owner_locks::{self, Owner};
 use super::{FileService, Outcome, Result, Tree, sys};
 pub use afield_abi::fuse::LOCK_OFD;
 
@@ -43,6 +45,8 @@ pub enum LockKind {
     SetWait,
     /// Release a record lock. The node does not wait for the result, so no FUSE reply is sent.
     Unlock,
+    /// Take a lock that the node has granted. No FUSE reply is sent, and a failure must end the job.
+    Granted,
 }
 
 /// A file-lock request that has to wait for a conflicting lock to be released, or for the file's creator.
@@ -132,7 +136,7 @@ pub fn is_record_lock(request: &[u8]) -> bool {
     is_lock
         && request
             .record::<LockRequest>()
-            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD) == 0)
+            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD | LOCK_LEASE) == 0)
 }
 
 pub(super) fn lock(
@@ -142,8 +146,23 @@ pub(super) fn lock(
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
     let record: LockRequest = request.record()?;
+    let (header, open_files) = (request.header, &files.open_files);
+    if record.flags & LOCK_LEASE != 0 {
+        let leased = open_files.lease(header.pid, record.handle, header.inode);
+        return leased.map(|()| Outcome::Reply);
+    }
+
+    let is_granted = is_deferred(&header);
+    if is_granted && (opcode != Opcode::SetLock || record.flags & LOCK_ASYNC == 0) {
+        return Err(Errno::INVAL);
+    }
+    // Without the lease, another process may have had the lock since the node granted it.
+    if is_granted && !open_files.lock_leases.excludes(header.inode) {
+        return Err(Errno::TIMEDOUT);
+    }
+
     match lock_now(files, request, record, opcode, reply) {
-        Err(errno) if record.flags & LOCK_ASYNC != 0 => {
+        Err(errno) if record.flags & LOCK_ASYNC != 0 && !is_granted => {
             tracing::debug!("an unlock that the node has acknowledged failed: {errno}");
             Ok(Outcome::NoReply)
         }
@@ -164,7 +183,8 @@ fn lock_now(
     let wait = opcode == Opcode::SetLockWait && !behind;
     let is_owned = record.flags & (LOCK_FLOCK | LOCK_OFD) == 0 && open_files.owner_locks.is_enabled();
     let may_downgrade = is_owned && record.lock.kind as i32 == libc::F_RDLCK;
-    if behind && record.lock.kind as i32 != libc::F_UNLCK && !may_downgrade {
+    let is_granted = is_deferred(&request.header);
+    if behind && record.lock.kind as i32 != libc::F_UNLCK && !may_downgrade && !is_granted {
         return Err(Errno::INVAL);
     }
 
@@ -179,10 +199,11 @@ fn lock_now(
 
     let file = open_files.open_file(record.handle, inode)?;
     let mut lock = to_home(&record.lock)?;
+    let is_leased = open_files.lock_leases.excludes(inode);
     if is_owned {
         let owner = open_files
             .owner_locks
-            .owner(&file, record.owner, record.lock.pid)?;
+            .owner(&file, record.owner, record.lock.pid, is_leased)?;
         if opcode == Opcode::GetLock {
             let found =
                 open_files
@@ -211,6 +232,7 @@ fn lock_now(
             inode,
             descriptor: rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)?,
             kind: match opcode {
+                _ if is_granted => LockKind::Granted,
                 _ if behind => LockKind::Unlock,
                 Opcode::GetLock => LockKind::Get,
                 Opcode::SetLock => LockKind::Set,
@@ -221,6 +243,7 @@ fn lock_now(
     }
 
     file.locks.store(true, Ordering::Release);
+    owner_locks::separate(&file, is_leased)?;
     // OFD lock commands require `l_pid` to be zero.
     lock.l_pid = 0;
     if opcode == Opcode::GetLock {
@@ -257,7 +280,7 @@ fn flock(
         libc::F_UNLCK => (FlockOperation::NonBlockingUnlock, FlockOperation::Unlock),
         _ => return Err(Errno::INVAL),
     };
-    let may_yield = later != FlockOperation::Unlock;
+    let may_yield = record.flags & LOCK_ASYNC == 0 && later != FlockOperation::Unlock;
     let creator = match &open {
         Open::File(file) if may_yield => Creator::of(tree, file),
         _ => None,

@@ -26,6 +26,7 @@
 //! | `link_sources` | the other files to which a node may defer hard links |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | [`lock_memory`] | leases that keep mutexes and semaphores in one page cache |
+//! | `lock_leases` | leases under which a node grants locks |
 //! | `cache_policy` | what nodes may cache |
 //! | [`stale_reads`] | files that guests have opened from the cache after a change |
 //! | `shared` | changes by other clients of a shared file system |
@@ -60,6 +61,7 @@ pub mod init;
 pub(crate) mod inodes;
 mod labels;
 mod link_sources;
+mod lock_leases;
 pub mod lock_memory;
 pub mod locks;
 mod lost_names;
@@ -100,6 +102,7 @@ use afield_abi::fuse::{
     OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::{Delegation, WANTS_DIRECTORY, is_deferred, links_source};
+use afield_link::lock_leases::LOCK_LEASE;
 use afield_linux::{Limit, Pid};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -424,7 +427,7 @@ impl FileService {
     pub fn counts(&self) -> Counts {
         Counts {
             inodes: self.tree.inodes.count(),
-            handles: self.open_files.count(),
+            handles: self.open_files.count() + self.open_files.lock_leases.count(),
             descriptors: self.tree.inodes.open_count(),
             link_sources: self.deferral.sources.count(),
         }
@@ -433,7 +436,7 @@ impl FileService {
     /// Returns true for asynchronous FUSE requests that must be executed in arrival order:
     ///
     /// * writes, attribute changes, unlocks and opens that the node has already acknowledged to the guest;
-    /// * the return of a delegation;
+    /// * the return of a delegation, and the request for a lease;
     /// * closes that other processes may be waiting for;
     /// * the request that sets a job's initial working directory.
     pub fn is_in_order(&self, request: &[u8]) -> bool {
@@ -458,7 +461,7 @@ impl FileService {
                 .is_ok_and(|record| record.valid & set_flag::BEHIND != 0),
             Some(Opcode::SetLock | Opcode::SetLockWait) => request
                 .record::<LockRequest>()
-                .is_ok_and(|record| record.flags & LOCK_ASYNC != 0),
+                .is_ok_and(|record| record.flags & (LOCK_ASYNC | LOCK_LEASE) != 0),
             Some(Opcode::Flush) => request
                 .record::<FlushRequest>()
                 .is_ok_and(|record| record.flags & FLUSH_ASYNC != 0),
@@ -493,6 +496,7 @@ impl FileService {
         match delegation {
             Delegation::Files => session.holder.take_back(),
             Delegation::View(number) => session.set_seen(number),
+            Delegation::Locks(inode) => self.open_files.lock_leases.end(inode),
             Delegation::Spares => self.names.spares.clear(),
             Delegation::Sources(latest) => self.deferral.sources.take_back(latest),
             Delegation::Clock(time) => self.deferral.collisions.set_time(time),

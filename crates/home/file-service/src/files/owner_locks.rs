@@ -5,6 +5,8 @@
 //!
 //! [Lock memory](super::lock_memory) may have only one description. Its owners get theirs for a memfd, on which they exclude each
 //! other, and the file's description holds the union of their locks.
+//!
+//! A second description would also break the [lease of a named file](super::lock_leases), so its first owner borrows that of the handle.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,6 +20,7 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
 
+use super::lock_memory::redirect;
 use super::open::OpenFile;
 use super::sys::ofd_lock;
 use super::{Result, proc_path};
@@ -44,6 +47,8 @@ pub(super) struct Owner {
     union: Option<Arc<Mutex<Union>>>,
     /// The process in the sandbox, or 0 before its first lock. The node's kernel translates this for each job.
     pid: AtomicI32,
+    /// Whether its description is a handle's, and so may stay open.
+    has_borrowed: bool,
 }
 
 /// The locks of all owners on one file of lock memory.
@@ -65,7 +70,8 @@ impl OwnerLocks {
     }
 
     /// Returns the owner `id`, ready for any lock that `file` permits. Only a request that takes a lock has a `pid`.
-    pub(super) fn owner(&self, file: &OpenFile, id: u64, pid: Pid) -> Result<Arc<Owner>> {
+    /// If the file `is_leased`, the node vouches that no other owner has a lock.
+    pub(super) fn owner(&self, file: &OpenFile, id: u64, pid: Pid, is_leased: bool) -> Result<Arc<Owner>> {
         let (inode, mut owners) = (file.inode.0.id, self.owners.lock());
         if owners.len() == owners.capacity() {
             owners.retain(|_, owner| owner.strong_count() > 0);
@@ -73,12 +79,18 @@ impl OwnerLocks {
 
         let owner = match owners.get(&(inode, id)).and_then(Weak::upgrade) {
             Some(owner) => owner,
+            None if is_leased => {
+                forget_owners(file);
+                Arc::new(Owner::borrow(file)?)
+            }
             None => {
                 let others = owners.iter().filter(|((other, _), _)| *other == inode);
-                Arc::new(Owner::new(
-                    file,
-                    others.filter_map(|(_, owner)| owner.upgrade()).collect(),
-                )?)
+                let others: Vec<_> = others.filter_map(|(_, owner)| owner.upgrade()).collect();
+                let is_first = others.is_empty() && !file.locks.load(Ordering::Acquire);
+                Arc::new(match is_first && file.is_named.load(Ordering::Acquire) {
+                    true => Owner::borrow(file)?,
+                    false => Owner::new(file, others)?,
+                })
             }
         };
         owners.insert((inode, id), Arc::downgrade(&owner));
@@ -133,7 +145,57 @@ impl OwnerLocks {
     }
 }
 
+fn forget_owners(file: &OpenFile) {
+    let owners = std::mem::take(&mut *file.owners.lock());
+    drop(owners);
+}
+
+/// Gives a handle a description that no owner has borrowed, before it takes an OFD lock.
+pub(super) fn separate(file: &OpenFile, is_leased: bool) -> Result<()> {
+    if !file.is_borrowed.load(Ordering::Acquire) {
+        return Ok(());
+    }
+
+    if is_leased {
+        forget_owners(file);
+    } else if FdInfo::own(file).map_or(true, |info| info.locks().any(|lock| lock.kind == "FLOCK")) {
+        // That lock would stay behind.
+        return Err(Errno::NOLCK);
+    } else {
+        let own = rustix::fs::open(
+            &*proc_path(file),
+            fcntl_getfl(file)? | OFlags::CLOEXEC,
+            Mode::empty(),
+        );
+        redirect(own.map_err(|_| Errno::NOLCK)?.as_fd(), file.as_fd())?;
+    }
+    file.is_borrowed.store(false, Ordering::Release);
+    Ok(())
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if self.has_borrowed
+            && let Err(errno) = self.set(range(libc::F_UNLCK, 0, 0))
+        {
+            tracing::warn!("cannot release the record locks of a closed file: {errno}");
+        }
+    }
+}
+
 impl Owner {
+    fn borrow(file: &OpenFile) -> Result<Self> {
+        let description = rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)?;
+        file.locks.store(true, Ordering::Release);
+        file.is_borrowed.store(true, Ordering::Release);
+        Ok(Self {
+            description: Mutex::new(Arc::new(description)),
+            union: None,
+            pid: AtomicI32::new(0),
+            has_borrowed: true,
+        })
+    }
+
     fn new(file: &OpenFile, others: Vec<Arc<Self>>) -> Result<Self> {
         let real = file.handle.lockable()?;
         let mut union = others.iter().find_map(|other| other.union.clone());
@@ -162,6 +224,7 @@ impl Owner {
             description: Mutex::new(Arc::new(description)),
             union,
             pid: AtomicI32::new(0),
+            has_borrowed: false,
         })
     }
 

@@ -48,6 +48,9 @@ pub trait Occupancy: Send + Sync {
 
     /// Returns whether the user has named `directory`, or one above it, for the job of guest `pid` to hold.
     fn owns(&self, pid: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool;
+
+    /// Returns whether the user has named `file` itself, or its database, for the node to grant its locks to the job of guest `pid`.
+    fn names_file(&self, pid: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool;
 }
 
 /// Home's file tree as one session sees it.

@@ -216,7 +216,7 @@ pub struct RunRequest {
 /// The settings with which a job [holds files](afield_link::deferred).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Holdings {
-    /// The canonical paths of the directories that the user has named. They need not exist.
+    /// The canonical paths of the directories and files that the user has named. They need not exist.
     pub directories: Vec<OsString>,
     /// Where its data is saved if another process changes them at the same time.
     pub store: OsString,

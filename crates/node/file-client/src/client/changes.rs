@@ -35,6 +35,7 @@ impl Client {
                     .note_rival((directory, name), holder, self.now);
             }
             self.table.note_change(change);
+            self.note_change_for_leases(change);
             resources.extend(self.caches.prefetched.changed(&change));
             handles.extend(self.caches.invalidate(change));
             self.caches.kernel_cache.changed(change, &mut invalidations);

@@ -22,8 +22,7 @@
 //! cached either: a guest could open and map the file without a lookup, and `/proc` would show the placeholder.
 //!
 //! The node does not choose times: a file would appear at home with a time from before it was visible, and
-//! make would miss it. Nor does it grant locks: that needs a lease at home, which makes an `open` by another
-//! process wait or fail. The node does not make up listings, whose order and offsets are those of home's file
+//! make would miss it. The node does not make up listings, whose order and offsets are those of home's file
 //! system.
 //!
 //! Nothing is deferred if
@@ -96,6 +95,8 @@ struct Deferral<'a, 'b> {
     client: &'a mut Client,
     request: &'a Request<'b>,
     holder: Holder,
+    /// Whether the request is [for a leased database's journal](Client::is_for_companion).
+    is_companion: bool,
     /// The names and inodes that the request modifies.
     touched: Modifications,
     /// The request as home gets it.
@@ -207,7 +208,11 @@ impl Deferral<'_, '_> {
         // Such a guest would take another process's new file for empty, and write over its data.
         let reads = flags & (libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE) == libc::O_RDWR;
 
-        let owns_name = !reads && self.owns_name(name).is_some();
+        // Only a process that has a database open makes its journal. If another has after all, the creation must fail.
+        let is_companion = self.is_companion && reads;
+        create.flags |= if is_companion { libc::O_EXCL as u32 } else { 0 };
+
+        let owns_name = is_companion || !reads && self.owns_name(name).is_some();
         let parent = self.accepts(directory, name)?;
         if !(owns_name || is_idempotent) || !writes_behind(flags) || mode & 0o7000 != 0 {
             return None;
@@ -629,6 +634,7 @@ impl Client {
         };
         let mut deferral = Deferral {
             now: self.now,
+            is_companion: self.is_for_companion(exchange),
             client: self,
             request,
             holder,

@@ -30,7 +30,13 @@ impl Client {
     /// Returns the role in which the caller may defer a request, if any.
     pub(super) fn holder(&self, exchange: &Exchange<'_, '_>) -> Option<Holder> {
         let creator = self.deferring_caller(exchange)?.creator();
-        Some(self.caches.holdings.role(exchange.inode(), creator)).filter(|holder| *holder != Holder::Nobody)
+        match self.caches.holdings.role(exchange.inode(), creator) {
+            // A database's journal is as private as a build step's files.
+            Holder::Nobody => self
+                .is_for_companion(exchange)
+                .then_some(Holder::Step(creator.job)),
+            holder => Some(holder),
+        }
     }
 
     /// Answers an `access` that the mode of a held or new file decides.
@@ -69,19 +75,25 @@ impl Client {
         let caller = self
             .deferring_caller(exchange)
             .filter(|it| it.scope == Scope::Delegation)?;
-        let (inode, holder) = (exchange.inode(), Holder::Job(caller.job));
         let directory = self.directory_of_output(&exchange.request)?;
+        self.adopt((directory, exchange.inode()), caller.job);
+        None
+    }
+
+    /// Lets `job` hold an older file, if it holds the directory.
+    pub(super) fn adopt(&mut self, (directory, inode): (u64, u64), job: Pid) -> Option<()> {
+        let holder = Holder::Job(job);
         self.caches.holdings.own(directory, holder, self.now)?;
 
         // Another name may be outside the tree.
         let attributes = self.caches.attributes.for_page_cache(inode, self.now);
         let attributes = attributes.filter(|it| it.links == 1 && it.mode & libc::S_IFMT == libc::S_IFREG)?;
-        if !self.caches.holdings.holds(inode, caller.job)
+        if !self.caches.holdings.holds(inode, job)
             && !self.table.in_flight().any(|other| other.may_disturb(inode))
         {
             self.caches.holdings.adopt((directory, inode), holder, attributes);
         }
-        None
+        Some(())
     }
 
     /// Returns the bits with which a request that waits for home asks to hold files.

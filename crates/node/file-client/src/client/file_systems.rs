@@ -1,6 +1,7 @@
 //! The stages for `statfs`, and the events that outdate [its figures](crate::free_space).
 
 use afield_abi::fuse::{FileSystemReply, Opcode, ReleaseRequest, RequestHeader, release_flag};
+use afield_link::deferred::{Delegation, DelegationRecord};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
@@ -23,13 +24,20 @@ pub(super) fn treatment_of(thread: Pid, figures: &mut FileSystemReply) -> Treatm
 impl Client {
     pub(super) fn describe_file_system(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         self.check_free_space();
-        let mut figures = self.free_space.get(exchange.inode(), self.now)?;
+        let figures = self.free_space.get(exchange.inode(), self.now)?;
+        self.count(Shortcut::FreeSpace);
+        Some(self.answer_figures(exchange, figures))
+    }
 
+    pub(super) fn answer_figures(
+        &mut self,
+        exchange: &Exchange<'_, '_>,
+        mut figures: FileSystemReply,
+    ) -> Step {
         let treatment = treatment_of(exchange.request.header.pid, &mut figures);
         let bytes = data_reply(exchange.unique(), &[figures.as_bytes()]);
         self.events.push(Event::Reply { bytes, treatment });
-        self.count(Shortcut::FreeSpace);
-        Some(Step::Taken)
+        Step::Taken
     }
 
     /// Notes a request that goes home, and whose reply may have figures.
@@ -54,6 +62,8 @@ impl Client {
         };
         match Opcode::from_wire(header.opcode) {
             Some(Opcode::SetLock | Opcode::SetLockWait) => true,
+            Some(Opcode::NotifyReply) => DelegationRecord::read_from_prefix(body)
+                .is_ok_and(|(record, _)| matches!(Delegation::from_wire(record), Some(Delegation::Locks(_)))),
             // A close can free a removed file, or blocks that were allocated in advance.
             Some(Opcode::Release) => {
                 let stays_open = ReleaseRequest::read_from_prefix(body)
@@ -70,7 +80,8 @@ impl Client {
     pub(super) fn outdate_free_space(&mut self, frame: &Frame) {
         let unique = frame.id & !FILE_ID;
         let is_release = || (self.table.forwarded(unique)).is_some_and(|it| it.opcode == Opcode::Release);
-        if frame.kind != Kind::FileReply || !self.free_space.awaits(unique) && !is_release() {
+        let is_harmless = || is_release() || self.table.asks_for_lease(unique);
+        if frame.kind != Kind::FileReply || !self.free_space.awaits(unique) && !is_harmless() {
             self.free_space.forget();
         }
     }

@@ -5,6 +5,7 @@
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
 //! | [`answers`], [`opens`], [`locking`], [`file_systems`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
 //! | [`delegation`] | what the node answers about held files, and their return |
+//! | [`leased`] | the locks and opens of the files that the user has named |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outage`] | what changes while home is away |
 //! | [`wal_headers`] | the order in which SQLite's mapped index is written back |
@@ -19,6 +20,7 @@ mod delegation;
 mod file_systems;
 mod hashes;
 mod interface;
+mod leased;
 mod locking;
 mod opens;
 mod outage;
@@ -59,6 +61,7 @@ use crate::clock::HomeClock;
 use crate::contents::Contents;
 use crate::free_space::FreeSpace;
 use crate::gate::Gate;
+use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
 use crate::own_sizes::OwnSizes;
 use crate::page_snapshots::PageSnapshots;
@@ -118,6 +121,7 @@ pub struct Client {
     /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
     has_rejection: bool,
     pub locks: Locks,
+    lock_leases: LockLeases,
     pub snapshots: PageSnapshots,
     wal_headers: wal_headers::WalHeaders,
     /// Home's read-only handles, whose `FLUSH` need not be sent.
@@ -160,6 +164,7 @@ impl Client {
             opens_max: 0,
             has_rejection: false,
             locks: Locks::default(),
+            lock_leases: LockLeases::default(),
             snapshots: PageSnapshots::default(),
             wal_headers: wal_headers::WalHeaders::default(),
             readers: HashSet::default(),
@@ -224,12 +229,14 @@ impl Client {
     /// Fails if too many frames wait, or if an invalidation is malformed.
     pub fn admit(&mut self, frame: Frame, is_paging: bool) -> Result<Option<Frame>, WireError> {
         // An invalidation may wait for a guest, whose request waits for another node, which waits for this recall.
-        if frame.kind == Kind::Invalidate
-            && invalidation::decode(&frame.payload)?
-                .recalls
-                .contains(&Delegation::Files)
-        {
-            self.return_files();
+        if frame.kind == Kind::Invalidate {
+            for recall in invalidation::decode(&frame.payload)?.recalls {
+                match recall {
+                    Delegation::Files => self.return_files(),
+                    Delegation::Locks(inode) => self.recall_lease(inode),
+                    _ => {}
+                }
+            }
         }
 
         self.read_ahead.invalidate();

@@ -248,6 +248,7 @@ impl Client {
             false => Opcode::Open,
         };
         let inode = key.inode;
+        self.return_lease(inode);
         self.send_own(RequestHeader { inode, ..header }, opcode, record.as_bytes())
     }
 
@@ -497,5 +498,6 @@ impl Client {
         self.release(expired);
         self.caches.written.trim();
         self.return_unused();
+        self.return_idle_leases();
     }
 }

@@ -64,7 +64,7 @@ impl Client {
         }
         let (unique, error) = (reply.unique, reply.error);
         let records = std::mem::take(&mut reply.after.file_systems);
-        self.free_space.replied(unique, records, self.now);
+        self.free_space.replied(unique, records.clone(), self.now);
         self.allow_opens(&reply.after.inodes);
         self.settle_waiting_write(&mut reply);
         match self.write_behind.replied(unique, error, reply.body(), self.now) {
@@ -83,6 +83,7 @@ impl Client {
             None => {}
             Some(Entry::Parked { .. }) => return Err(WireError::Malformed("file reply")),
             Some(Entry::Forwarded(request)) => {
+                self.note_reply_for_leases(&request, &mut reply);
                 if request.opcode == Opcode::Open {
                     self.reload_contents(request.inode, reply.body());
                 }
@@ -97,6 +98,7 @@ impl Client {
                     self.reopened(key, &open, !passing && self.caches.is_fresh(key.inode, sent_at));
                 }
             }
+            Some(Entry::Lease(inode)) => self.lease_answered(inode, unique, error),
             Some(Entry::Hashes(query)) => {
                 self.hashed(query, (error == 0 && !passing).then_some(&*reply.body()))
             }
@@ -108,6 +110,11 @@ impl Client {
             Some(Entry::Fetch(fetch, sent)) => {
                 self.fetched(fetch, sent, (error == 0 && !passing).then_some(reply.bytes))
             }
+        }
+
+        for record in records {
+            self.lock_leases
+                .set_figures(record.inode, record.figures, self.now);
         }
         Ok(())
     }

@@ -100,6 +100,7 @@ const STAGES: &[Stage] = {
     use Opcode::*;
     use Shortcut as S;
     &[
+        always(&[GetLock, SetLock, SetLockWait, Flush, Release, SetAttributes, SetExtended], Client::note_for_leases),
         always(&[GetLock], Client::answer_probe),
         always(&[Flush], Client::close_for_init),
         shortcut(S::LocalClose, &[Flush], Client::close_locally),
@@ -110,6 +111,8 @@ const STAGES: &[Stage] = {
         always(&[Lookup], Client::look_up_pinned),
 
         // A job's own files.
+        shortcut(S::LockLeases, &[Open], Client::open_leased),
+        shortcut(S::LockLeases, &[FileSystem], Client::describe_leased),
         shortcut(S::NewNames, &[Lookup], Client::look_up_new),
         shortcut(S::ExistingDirectories, &[Lookup], Client::look_up_existing),
         shortcut(S::DeferredCreations, &[Create, MakeDirectory, SymbolicLink, Link], Client::defer),
@@ -147,12 +150,15 @@ const STAGES: &[Stage] = {
         always(&[], Client::translate_handle),
         always(&[], Client::track),
         always(&[Write], Client::write),
+        always(&[GetLock, SetLock, SetLockWait], Client::lock_leased),
+        always(&[Release], Client::release_leased),
         shortcut(S::UnlockBehind, &[SetLock, SetLockWait], Client::unlock_behind),
         shortcut(S::UnlockBehind, &[SetLock, SetLockWait], Client::downgrade_behind),
         shortcut(S::UnlockBehind, &[Flush], Client::unlock_by_close),
         always(&[Read], Client::fill_mapped_pages),
         always(&[], Client::choose_purpose),
         always(&[], Client::use_prefetched),
+        always(&[Open], Client::open_with_lease),
         shortcut(S::ReadAhead, &[Read], Client::read_ahead),
         always(&[Read], Client::read_contents),
         shortcut(S::FreeSpace, &[Open, SetLock, SetLockWait], Client::expect_free_space),

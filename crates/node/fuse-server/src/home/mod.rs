@@ -313,6 +313,14 @@ pub fn report_opened(server: &FuseServer) {
     }
 }
 
+/// Returns the leases of the job with the first process `job`.
+pub fn return_leases(server: &Arc<FuseServer>, job: Pid) {
+    let has_leases = server.tree.cached().has_leases(job);
+    if has_leases {
+        step(server, Sending::Now, |client| client.handle_job_end(job));
+    }
+}
+
 /// Fails all unanswered requests once the link is gone.
 pub fn disconnect(server: &Arc<FuseServer>) {
     step(server, Sending::Later, Client::handle_disconnect);

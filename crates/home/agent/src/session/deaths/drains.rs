@@ -181,6 +181,14 @@ impl Drains {
         }
     }
 
+    /// Records that the deputy of guest `pid` has died before taking a record lock that the node had granted. The guest's later changes
+    /// are refused, so to other processes it has died in that call.
+    pub(crate) fn note_missed_lock(&self, pid: Pid) {
+        if let Some(deputy) = self.live_or_draining(pid) {
+            deputy.status.lock().has_missed_lock = true;
+        }
+    }
+
     /// Records that a change has arrived from guest `pid`.
     pub(crate) fn note_change(&self, pid: Pid) {
         let Some(writer) = self.get(pid) else { return };

@@ -107,6 +107,11 @@ impl Deaths {
         match waiting {
             PendingLock::Record { unique, .. } => self.guests.replies().answer_file(id, unique, errno),
             PendingLock::Flush { reply, .. } => self.guests.replies().reply_file(id, &reply),
+            PendingLock::Granted { deputy, .. } => {
+                self.drains().note_missed_lock(deputy.pid);
+                self.guests.unlocks().done(id);
+                Ok(())
+            }
             PendingLock::Unlock(_) => {
                 self.guests.unlocks().done(id);
                 Ok(())

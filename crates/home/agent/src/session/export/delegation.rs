@@ -52,6 +52,11 @@ impl Export {
                 job.pid
             );
         }
+
+        // The process keeps its open files, through which it would lock without breaking a lease.
+        if named_trees(job).is_some() {
+            self.files.open_files.lock_leases.recall_all();
+        }
     }
 }
 

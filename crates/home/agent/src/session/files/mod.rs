@@ -71,6 +71,7 @@ impl FileRequests {
                 guests.unlocks(),
                 files,
                 guests.ending(),
+                writes,
             ),
             programs: ProtectedPrograms::default(),
             wal_readers: WalReaders::default(),

@@ -47,6 +47,10 @@ impl FileRequests {
                     self.guests.pending().remove(id);
                     return match kind {
                         LockKind::Unlock => Ok(()),
+                        LockKind::Granted => {
+                            self.deaths.drains().note_missed_lock(pid);
+                            Ok(())
+                        }
                         _ => self.guests.replies().answer_file(id, unique, Errno::ENOLCK),
                     };
                 };

@@ -19,6 +19,7 @@ use crate::session::guests::ending::Ending;
 use crate::session::guests::pending::{Outstanding, PendingRequests};
 use crate::session::guests::pending_locks::{PendingLock, WaitingThread};
 use crate::session::guests::replies::Replies;
+use crate::session::writes::Writes;
 use crate::threads::small_thread;
 
 /// Stack size of a thread that waits for a file lock.
@@ -33,6 +34,7 @@ pub(crate) struct FileLocks {
     unlocks: Arc<Unlocks>,
     files: Arc<FileService>,
     ending: Arc<Ending>,
+    writes: Arc<Writes>,
 }
 
 impl FileLocks {
@@ -43,6 +45,7 @@ impl FileLocks {
         unlocks: &Arc<Unlocks>,
         files: &Arc<FileService>,
         ending: &Arc<Ending>,
+        writes: &Arc<Writes>,
     ) -> Self {
         Self {
             pending: Arc::clone(pending),
@@ -51,6 +54,7 @@ impl FileLocks {
             unlocks: Arc::clone(unlocks),
             files: Arc::clone(files),
             ending: Arc::clone(ending),
+            writes: Arc::clone(writes),
         }
     }
 
@@ -71,21 +75,28 @@ impl FileLocks {
                 return self.replies.answer_file(id, unique, Errno::from(errno));
             }
         };
-        let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
+        let (test, is_answered) = (
+            kind == LockKind::Get,
+            matches!(kind, LockKind::Unlock | LockKind::Granted),
+        );
 
         // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
         // on its descriptor nor by its own cancellation.
         let mut status = deputy.status.lock();
-        let waiting = match unlock {
-            true => PendingLock::Unlock(Arc::clone(deputy)),
-            false => PendingLock::Record {
+        let waiting = match kind {
+            LockKind::Unlock => PendingLock::Unlock(Arc::clone(deputy)),
+            LockKind::Granted => PendingLock::Granted {
+                deputy: Arc::clone(deputy),
+                inode,
+            },
+            _ => PendingLock::Record {
                 deputy: Arc::clone(deputy),
                 unique,
                 test,
             },
         };
 
-        if unlock {
+        if is_answered {
             self.unlocks.expect(id, deputy.pid);
         }
         if self.replace_beginning(id, waiting)? {
@@ -165,6 +176,16 @@ impl FileLocks {
         let (unique, test) = match self.pending.remove(id) {
             Some(Outstanding::File(PendingLock::Record { unique, test, .. })) => (unique, test),
             Some(Outstanding::File(PendingLock::Unlock(_))) => {
+                self.unlocks.done(id);
+                return Ok(());
+            }
+            Some(Outstanding::File(PendingLock::Granted { deputy, inode })) => {
+                // A deputy that was stopped may take the lock only after the lease has ended.
+                let is_late = !self.files.open_files.lock_leases.excludes(inode);
+                if let Some(errno) = result.err().or(is_late.then_some(Errno::ETIMEDOUT)) {
+                    let text = self.files.deferral.describe_lost_lock(inode, errno);
+                    self.writes.deferred_request_failed(deputy.pid, &text);
+                }
                 self.unlocks.done(id);
                 return Ok(());
             }

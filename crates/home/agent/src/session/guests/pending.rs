@@ -142,7 +142,7 @@ impl PendingRequests {
                     waiting.interrupt();
                     None
                 }
-                PendingLock::Flush { .. } | PendingLock::Unlock(_) => None,
+                PendingLock::Flush { .. } | PendingLock::Granted { .. } | PendingLock::Unlock(_) => None,
             },
             Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
         })

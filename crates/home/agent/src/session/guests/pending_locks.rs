@@ -25,6 +25,8 @@ pub enum PendingLock {
     /// A deputy is releasing a POSIX record lock for its guest. The node expects no reply to this unlock
     /// request.
     Unlock(Arc<DeputyEntry>),
+    /// A deputy is taking a record lock that the node has granted on `inode`. The node expects no reply.
+    Granted { deputy: Arc<DeputyEntry>, inode: u64 },
     /// A deputy is releasing all its record locks on a file that the guest closed. The stored reply to the
     /// FUSE flush request is sent afterwards.
     Flush {
@@ -40,7 +42,10 @@ impl PendingLock {
     /// handling the request itself.
     pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
         match self {
-            Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock(deputy) => Some(deputy),
+            Self::Record { deputy, .. }
+            | Self::Flush { deputy, .. }
+            | Self::Granted { deputy, .. }
+            | Self::Unlock(deputy) => Some(deputy),
             Self::Beginning(_) | Self::Thread(_) => None,
         }
     }

@@ -165,7 +165,7 @@ impl Writes {
     }
 
     /// Ends the job of guest `pid`. If it holds files, begins to save what the node has yet to send of them.
-    fn deferred_request_failed(&self, pid: Pid, text: &str) {
+    pub(crate) fn deferred_request_failed(&self, pid: Pid, text: &str) {
         let deputy = self
             .guests
             .deputy(pid)
@@ -187,7 +187,7 @@ impl Writes {
             Err(error) => strip_os_error_codes(&format!("is lost: {error}")),
         };
         let advice = format!(
-            ". What it has written since {saved}. Run the job again. If both keep using that name, do not name its directory in `--own` or the setting `own`"
+            ". What it has written since {saved}. Run the job again. If both keep using that name, do not name it or its directory in `--own` or the setting `own`"
         );
         self.end_job_with(pid, text, &advice);
     }

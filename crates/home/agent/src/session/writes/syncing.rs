@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, RequestHeader};
-use afield_file_service::files::lock_memory::open_unleased;
+use afield_file_service::files::lock_memory::{leased, open_unleased};
 use afield_file_service::files::{FileService, Tree};
 use afield_home_sys::proc::shown_path;
 use afield_home_sys::thread::spawn;
@@ -91,11 +91,13 @@ impl Location {
         }
     }
 
-    /// Returns `None` if the path no longer leads to the file, or the file is unreadable or leased.
+    /// Returns `None` if the path no longer leads to the file, or the file is unreadable.
     fn open(&self) -> Option<OwnedFd> {
-        let (file, found) = find(&self.path)?;
-        let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
-        (found == *self).then(|| open_unleased(file.as_fd(), flags).ok())?
+        let (file, _) = find(&self.path).filter(|(_, found)| found == self)?;
+        match leased(&file) {
+            Some(description) => description.as_fd().try_clone_to_owned().ok(),
+            None => open_unleased(file.as_fd(), OFlags::NONBLOCK | OFlags::CLOEXEC).ok(),
+        }
     }
 }
 

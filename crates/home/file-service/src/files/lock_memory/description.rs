@@ -58,6 +58,8 @@ struct State {
     has_escaped: bool,
     /// Whether it has `flock` or OFD locks, which would not exclude a handle that shared it.
     is_exclusive: bool,
+    /// Whether the node grants locks under the lease, and so has to return it.
+    is_for_locks: bool,
 }
 
 /// A session's open file of lock memory. The lease ends with the last reference.
@@ -128,6 +130,17 @@ impl Description {
         Ok(description)
     }
 
+    /// Returns the description for a [lease of locks](crate::files::lock_leases), which belongs to no session's lock memory.
+    pub(in crate::files) fn for_locks(file: BorrowedFd<'_>) -> Result<Arc<Self>> {
+        Self::new(file, Arc::default(), true).inspect(|it| it.state.lock().is_for_locks = true)
+    }
+
+    /// Returns whether it is leased, and no newcomer waits for that.
+    pub(in crate::files) fn is_intact(&self) -> bool {
+        let state = self.state.lock();
+        state.tenure == Tenure::Leased && !self.is_broken(&state)
+    }
+
     pub fn tenure(&self) -> Tenure {
         self.state.lock().tenure
     }
@@ -141,7 +154,7 @@ impl Description {
     }
 
     /// Returns whether further handles may use this description.
-    pub(super) fn is_shareable(&self) -> bool {
+    pub(in crate::files) fn is_shareable(&self) -> bool {
         let state = self.state.lock();
         !state.is_exclusive && !state.has_escaped && (state.tenure != Tenure::Yielded || state.is_recalled)
     }
@@ -258,10 +271,10 @@ impl Description {
     /// Gives up the lease, so that the node to which all users move can open the file. Fails during a recall.
     pub fn begin_move_to_node(self: &Arc<Self>) -> Option<Transit> {
         let mut state = self.state.lock();
-        if state.is_recalled || self.is_broken(&state) {
+        if !state.is_for_locks && (state.is_recalled || self.is_broken(&state)) {
             return None;
         }
-        if state.tenure == Tenure::Leased {
+        if !state.is_for_locks && state.tenure == Tenure::Leased {
             self.set_tenure(&mut state, Tenure::Watched);
         }
         state.moves += 1;

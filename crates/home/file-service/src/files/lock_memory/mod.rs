@@ -5,7 +5,7 @@
 //! locks belong to processes, and still conflict. A handle that takes a `flock` or OFD lock needs a description to itself, and
 //! counts as another machine unless it is the only one.
 //!
-//! An open with `O_NONBLOCK`, as by tar, fails on a leased file. No other file is therefore leased.
+//! An open with `O_NONBLOCK`, as by tar, fails on a leased file. Other files are therefore [leased](super::lock_leases) only if the user names them.
 
 mod description;
 mod sys;
@@ -29,6 +29,7 @@ use super::{FileService, Result, Tree, proc_path};
 use crate::coherence::Writers;
 pub use description::{Claim, Description, FileId, Tenure, Transit, descriptions, leased};
 pub(crate) use description::{id_of, unless_leased};
+pub(super) use sys::redirect;
 
 /// The status flags that handles cannot have in common.
 const OWN_FLAGS: OFlags = OFlags::APPEND.union(OFlags::SYNC).union(OFlags::DSYNC);

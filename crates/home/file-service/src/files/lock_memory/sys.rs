@@ -29,7 +29,7 @@ pub(super) fn is_lease_intact(file: BorrowedFd<'_>) -> bool {
 }
 
 /// Makes `target` refer to the open file description of `source`, which must be of the same file.
-pub(super) fn redirect(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> Result<()> {
+pub(in crate::files) fn redirect(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> Result<()> {
     // SAFETY: the replacement is atomic, so the owner of `target` always has an open descriptor of its file.
     check(unsafe { libc::dup3(source.as_raw_fd(), target.as_raw_fd(), libc::O_CLOEXEC) }.into()).map(drop)
 }

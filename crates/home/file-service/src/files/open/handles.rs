@@ -38,6 +38,10 @@ pub struct OpenFile {
     /// True if `transfer_locked_file` has duplicated this file's descriptor for a deputy. The deputy then
     /// holds the file's locks, so closing this FUSE handle must not release them.
     pub transferred: AtomicBool,
+    /// Whether the node has asked for the [lease](crate::files::lock_leases) of this open file, and may get it later.
+    pub is_named: AtomicBool,
+    /// Whether the OFD locks on its description are those of one of its `owners`.
+    pub is_borrowed: AtomicBool,
     /// Set for lock memory, whose handles share an open file description.
     pub description: Mutex<Option<Arc<Description>>, rank::OpenDescription>,
     /// The processes of contained jobs that have taken record locks through this handle.
@@ -122,7 +126,8 @@ impl Open {
             _ => rustix::fs::flock(self.lockable()?, FlockOperation::Unlock),
         };
 
-        if matches!(self, Self::File(file) if file.locks.load(Ordering::Acquire)) {
+        if matches!(self, Self::File(file) if file.locks.load(Ordering::Acquire) && !file.is_borrowed.load(Ordering::Acquire))
+        {
             let mut all = libc::flock {
                 l_type: libc::F_UNLCK as i16,
                 l_whence: libc::SEEK_SET as i16,
@@ -268,6 +273,24 @@ impl HandleTable {
             }
             _ => Err(Errno::BUSY),
         }
+    }
+
+    /// Closes the idle files of `inode` that the node only keeps for reuse, until their next use. Returns whether there were any.
+    pub(super) fn suspend_readers(&self, inode: u64) -> bool {
+        let table = self.table.read();
+        let readers = table.iter().filter_map(|(handle, slot)| match slot {
+            Slot::Open(open) if open.inode() == inode && open.is_cached_reader() => {
+                Some((*handle, open.clone()))
+            }
+            _ => None,
+        });
+        let readers: Vec<_> = readers.collect();
+        drop(table);
+
+        let closed = readers
+            .into_iter()
+            .flat_map(|(handle, open)| self.suspend(handle, &open));
+        closed.count() > 0
     }
 
     /// Installs the reopened file for a handle that was closed while idle, unless another thread did so

@@ -2,6 +2,7 @@
 
 mod formats;
 mod handles;
+mod leased;
 mod offers;
 mod programs;
 
@@ -17,6 +18,7 @@ use afield_abi::fuse::{
 };
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::invalidation::Change;
+use afield_link::lock_leases::OPEN_LEASE;
 use afield_linux::Pid;
 use afield_sync::{Mutex, rank};
 use rustix::fs::{Access, Mode, OFlags};
@@ -30,6 +32,7 @@ use super::decode::{Reply, RequestCursor};
 use super::devices::SizeReliability;
 use super::directory::OpenDirectory;
 use super::inodes::{Inode, InodeIdentity, Pin, stat_descriptor, sync_attributes};
+use super::lock_leases::LockLeases;
 use super::lock_memory::{Description, LockMemory};
 use super::{CachePolicy, Options, Outcome, Result, Tree, cgroup, sys, write_behind};
 use crate::chain::{File, Handle, Intent, Next};
@@ -71,6 +74,7 @@ pub struct OpenFiles {
     cache: Arc<CachePolicy>,
     pub(super) contents: ContentHashes,
     pub lock_memory: LockMemory,
+    pub lock_leases: Arc<LockLeases>,
     /// Whether anything on a shared file system was opened since the last [`close_shared_files`](Self::close_shared_files).
     has_shared_files: AtomicBool,
     /// Whether files may be opened before a guest asks for them.
@@ -87,6 +91,7 @@ impl OpenFiles {
             handles: HandleTable::new(),
             owner_locks: Default::default(),
             lock_memory: LockMemory::default(),
+            lock_leases: LockLeases::new(tree, cache),
             offers: Mutex::default(),
             has_shared_files: AtomicBool::new(false),
             speculates: options.speculates,
@@ -189,6 +194,7 @@ impl OpenFiles {
             .coherence()
             .inspect(|session| session.holder.take_back());
         self.handles.clear();
+        self.lock_leases.end_all();
     }
 
     /// Returns the open file or directory for a handle, reopening it if it was closed while idle.
@@ -226,6 +232,8 @@ impl OpenFiles {
             writes: false,
             locks: AtomicBool::new(false),
             transferred: AtomicBool::new(false),
+            is_named: AtomicBool::new(false),
+            is_borrowed: AtomicBool::new(false),
             description: Mutex::default(),
             inode: pin,
         });
@@ -345,6 +353,8 @@ impl OpenFiles {
             writes,
             locks: AtomicBool::new(false),
             transferred: AtomicBool::new(false),
+            is_named: AtomicBool::new(false),
+            is_borrowed: AtomicBool::new(false),
             description: Mutex::default(),
             inode: pin,
         });
@@ -431,27 +441,30 @@ impl OpenFiles {
     pub(super) fn open(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: OpenRequest = request.record()?;
         let inode = self.tree.inodes.get(request.header.inode)?;
-        if request.header.unique == super::PREFETCH_ID && self.lock_memory.covers(&self.tree, &inode) {
+        let is_prefetch = request.header.unique == super::PREFETCH_ID;
+        if is_prefetch && (self.lock_memory.covers(&self.tree, &inode) || self.is_leased(&inode)) {
             return Err(Errno::AGAIN);
         }
 
-        let mut flags = record.flags;
-        if record.open_flags & OPEN_ASYNC != 0 || is_deferred(&request.header) {
-            // Must not block: later requests are queued behind this one.
-            flags |= libc::O_NONBLOCK as u32;
-        }
-
+        let flags = record.flags;
+        let is_in_order = record.open_flags & OPEN_ASYNC != 0 || is_deferred(&request.header);
         let mut open = match self.claim(request.header.pid, &inode, flags) {
             Some(claimed) => claimed?,
+            None if is_in_order => self.open_in_order(&request.header, &inode, record)?,
             None => self.open_inode(self.tree.layers_for(request.header.pid), &inode, flags)?,
         };
+        let wants_lease = !is_in_order && record.open_flags & OPEN_LEASE != 0;
+        if wants_lease && self.lease(request.header.pid, open.handle, inode.id).is_ok() {
+            open.open_flags |= OPEN_LEASE;
+            // This reply stands for those of the locks, which can guard shared files.
+            self.cache.revalidate_for_lock();
+        }
         if flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32
             && open.open_flags & open_reply_flag::KEEP_CACHE == 0
             && let Some(file) = cgroup::limit_file(&self.tree, &inode, request.header.pid)
         {
             open.backing = file.code();
         }
-        let is_prefetch = request.header.unique == super::PREFETCH_ID;
         if inode.is_loose() && self.cache.poller.keeps_contents(inode.id, is_prefetch) {
             open.open_flags &= !open_reply_flag::RELOAD;
         }
@@ -741,6 +754,7 @@ impl OpenFiles {
             }
             file.description().inspect(|description| description.escape());
             file.transferred.store(true, Ordering::Release);
+            self.lock_leases.escape(inode);
             rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)
         };
         give().map_err(afield_linux::Errno::from)

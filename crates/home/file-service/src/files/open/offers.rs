@@ -109,6 +109,7 @@ impl OpenFiles {
             return Ok(None);
         }
 
+        self.lock_leases.escape(inode);
         self.suspect_writers(&file.inode.0);
         Ok(Some(file))
     }
