@@ -12,7 +12,7 @@ use afield_link::undelivered::{Job, TARGETS_MAX, Target};
 use afield_linux::Pid;
 use afield_pause_points::PausePoint;
 use afield_sync::{Mutex, MutexGuard, rank};
-use afield_undelivered::format::{Outcome, Position};
+use afield_undelivered::format::{Naming, Outcome, Position};
 use afield_undelivered::ledger::Ledger;
 use afield_undelivered::now_ms;
 use tracing::debug;
@@ -34,6 +34,7 @@ pub struct Change {
     pub target: Target,
     pub pid: Pid,
     pub parts: Vec<(Position, Arc<[u8]>)>,
+    pub naming: Option<Naming>,
 }
 
 #[derive(Debug, Default)]
@@ -172,7 +173,13 @@ pub fn send(
     overtakes: bool,
     write: impl FnOnce() -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
-    let Some(Change { target, pid, parts }) = change else {
+    let Some(Change {
+        target,
+        pid,
+        parts,
+        naming,
+    }) = change
+    else {
         return write();
     };
     let (receipts, job) = (&context.receipts, job_of(context, pid));
@@ -184,6 +191,9 @@ pub fn send(
     }
     for (position, data) in parts {
         ledger.record(target, job.clone(), position, data);
+    }
+    if let Some(naming) = naming {
+        ledger.record_naming(target, job, naming);
     }
     ledger.note_writer(target, pid, || match target {
         Target::File(handle) => receipts.paths.lock().get(&handle).cloned(),

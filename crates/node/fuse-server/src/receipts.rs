@@ -6,11 +6,12 @@ use std::sync::Arc;
 use afield_abi::fuse::write_flag::RANGES;
 use afield_abi::fuse::{Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag};
 use afield_context::receipts::{self, Change};
-use afield_link::deferred::{assigned_id, is_deferred};
+use afield_file_client::request::Request;
+use afield_link::deferred::{assigned_id, is_deferred, is_delegated};
 use afield_link::undelivered::Target;
 use afield_linux::Pid;
 use afield_linux::proc::{Stat, Status};
-use afield_undelivered::format::{Outcome, Position};
+use afield_undelivered::format::{Naming, Outcome, Position, Renamed};
 use afield_undelivered::now_ms;
 use zerocopy::FromBytes;
 
@@ -65,13 +66,14 @@ pub(super) fn note_member_close(server: &FuseServer, inode: u64, tid: Pid) {
     }
 }
 
-/// Returns how a FUSE request for home changes a file's data.
+/// Returns how a FUSE request for home changes a file's data, or its name in an own directory.
 pub(super) fn change_of(server: &FuseServer, request: &[u8]) -> Option<Change> {
     let (header, body) = RequestHeader::read_from_prefix(request)
         .ok()
         .filter(|_| server.context.receipts.is_enabled())?;
     let truncation = |size| vec![(Position::Truncate(size), Arc::default())];
 
+    let mut naming = None;
     let (inode, parts) = match Opcode::from_wire(header.opcode)? {
         Opcode::Write if !server.home.retained.has(header.inode) => {
             let (write, data) = WriteRequest::read_from_prefix(body).ok()?;
@@ -94,16 +96,36 @@ pub(super) fn change_of(server: &FuseServer, request: &[u8]) -> Option<Change> {
 
         Opcode::Rename | Opcode::Rename2 => {
             server.context.receipts.note_rename();
-            return None;
+            let (inode, renamed) = is_delegated(&header).then(|| describe_rename(server, request))??;
+            naming = Some(Naming::Renamed(renamed));
+            (inode, Vec::new())
         }
-        Opcode::Create if is_deferred(&header) => (assigned_id(&header), truncation(0)),
+        Opcode::Create if is_deferred(&header) => {
+            naming = is_delegated(&header).then_some(Naming::Created);
+            (assigned_id(&header), truncation(0))
+        }
         _ => return None,
     };
     Some(Change {
         target: Target::Inode(inode),
         pid: header.pid,
         parts,
+        naming,
     })
+}
+
+/// Returns the inode that a deferred request has renamed, unless that has lost its new name already.
+fn describe_rename(server: &FuseServer, request: &[u8]) -> Option<(u64, Renamed)> {
+    let (inode, attributes, from) = server
+        .tree
+        .cached()
+        .renamed_by(&Request::parse(&mut request.to_vec())?)?;
+    let renamed = Renamed {
+        from,
+        inode_number: attributes.inode,
+        is_directory: attributes.mode & libc::S_IFMT == libc::S_IFDIR,
+    };
+    Some((inode, renamed))
 }
 
 /// Like [`receipts::ask`], unless a request is on its way. Also covers targets that are only open. Call periodically.

@@ -116,7 +116,12 @@ impl Operation<'_> {
         };
         if self.variant == Variant::WriteBack {
             let parts = vec![(Position::Ranges(self.offset as u64), self.data.into())];
-            return (!self.data.is_empty()).then_some(Change { target, pid, parts });
+            return (!self.data.is_empty()).then_some(Change {
+                target,
+                pid,
+                parts,
+                naming: None,
+            });
         }
 
         let position = match u64::try_from(self.offset) {
@@ -129,6 +134,7 @@ impl Operation<'_> {
             target,
             pid,
             parts: vec![(position, self.data.into())],
+            naming: None,
         })
     }
 

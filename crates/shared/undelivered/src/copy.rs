@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use afield_link::identity::merged_inode;
 use afield_link::undelivered::Target;
 
 use crate::format::Position;
@@ -60,15 +61,35 @@ fn agrees(copy: &File, size: u64, offset: u64, data: &[u8]) -> io::Result<bool> 
     Ok(present.iter().zip(data).all(|(old, new)| old == new || *old == 0))
 }
 
+/// Opens home's version of a file, whether or not its rename has arrived.
+fn open_original(saved: &Saved, open: impl Fn(&Path) -> io::Result<File>) -> io::Result<File> {
+    let new = open(saved.path().unwrap_or(Path::new("")));
+    let Some((renamed, Ok(old))) = saved.renamed().zip(saved.former_path().map(&open)) else {
+        return new;
+    };
+    let Ok(new) = new else {
+        return Ok(old);
+    };
+
+    // The rename may have been about to replace a file, or the job may have used the old name again.
+    for file in [old, new] {
+        let status = file.metadata()?;
+        if [status.ino(), merged_inode(status.dev(), status.ino())].contains(&renamed.inode_number) {
+            return Ok(file);
+        }
+    }
+    Err(io::Error::other("other files have both of its names"))
+}
+
 /// Fills the empty file `copy`, which must be open for reading and writing. `open` gets the original's path as the node has given it.
 pub fn complete(
     saved: &Saved,
     mut copy: &File,
-    open: impl FnOnce(&Path) -> io::Result<File>,
+    open: impl Fn(&Path) -> io::Result<File>,
 ) -> io::Result<Option<Caveat>> {
     let (mut caveat, mut has_changed) = (None, false);
-    if !matches!(saved.description.target, Target::Stream(_)) {
-        match open(saved.path().unwrap_or(Path::new(""))) {
+    if !matches!(saved.description.target, Target::Stream(_)) && !saved.is_whole() {
+        match open_original(saved, open) {
             Ok(original) => {
                 // Files of `/proc` have the size 0, and some have no end.
                 let size = original.metadata()?.len();

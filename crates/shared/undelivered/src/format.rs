@@ -37,6 +37,25 @@ pub struct Description {
     /// `None` while the job runs, or if the node has not seen its end.
     pub outcome: Option<Outcome>,
     pub progress: Option<Progress>,
+    /// Set if home may lack the name `path`. Such a file counts even without data.
+    pub naming: Option<Naming>,
+}
+
+/// How a file in an own directory has got a name that home has not confirmed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Naming {
+    Created,
+    Renamed(Renamed),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renamed {
+    /// The path before the first unconfirmed rename.
+    pub from: Vec<u8>,
+    /// As guests see it. It tells the file from another that has one of the two names.
+    pub inode_number: u64,
+    pub is_directory: bool,
 }
 
 /// How a job's first process has ended on the node.

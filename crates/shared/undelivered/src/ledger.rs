@@ -9,7 +9,7 @@ use std::sync::Arc;
 use afield_link::undelivered::{Job, Receipt, Target};
 use afield_linux::Pid;
 
-use crate::format::{Description, OVERHEAD_BYTES, Outcome, Position, Progress};
+use crate::format::{Description, Naming, OVERHEAD_BYTES, Outcome, Position, Progress};
 
 /// How long before the report of a process's death the kernel may have closed its files.
 const DYING_MS_MAX: u64 = 1000;
@@ -50,6 +50,8 @@ impl Batch {
 struct Track {
     job: Arc<Job>,
     path: Vec<u8>,
+    /// The unconfirmed changes to the name, and the sequence number of the last.
+    naming: Option<(Naming, u64)>,
     writes: VecDeque<Write>,
     /// The expected offset of the next write that has none.
     end: Option<u64>,
@@ -108,9 +110,11 @@ impl Track {
         })
     }
 
-    /// Returns `None` if there is no data.
+    /// Returns `None` if there is neither data nor a new name.
     fn describe(&self, target: Target, overdue: u64, outcomes: &Outcomes) -> Option<Description> {
-        let data = self.writes.iter().find(|write| !write.data.is_empty())?;
+        let (naming, named_at) = self.naming.clone().unzip();
+        let matters = |write: &&Write| !write.data.is_empty() || Some(write.sequence) == named_at;
+        let data = self.writes.iter().find(matters)?;
         Some(Description {
             target,
             job: (*self.job).clone(),
@@ -120,6 +124,7 @@ impl Track {
             cutoff_ms: None,
             outcome: outcomes.get(&self.job).copied(),
             progress: Some(self.progress()),
+            naming,
         })
     }
 
@@ -164,6 +169,19 @@ impl Ledger {
         track.writes.push_back(write);
         track.is_asked = false;
         self.next += 1;
+    }
+
+    /// Records a creation or rename that the node has answered by itself. The descriptions have no path until home confirms it.
+    pub fn record_naming(&mut self, target: Target, job: Option<Arc<Job>>, naming: Naming) {
+        // An empty write gives the change its place in the order of receipts.
+        let sequence = self.next;
+        self.record(target, job, Position::At(0), Arc::default());
+
+        let track = self.tracks.entry(target).or_default();
+        let earlier = track.naming.take().map(|(earlier, _)| earlier);
+        let first_rename = earlier.filter(|it| *it != Naming::Created);
+        track.naming = Some((first_rename.unwrap_or(naming), sequence));
+        track.path.clear();
     }
 
     /// Call after [`record`](Self::record). `path` applies until a receipt has one.
@@ -274,7 +292,8 @@ impl Ledger {
         let Some(track) = self.tracks.get_mut(&target) else {
             return;
         };
-        if !receipt.path.is_empty() {
+        track.naming.take_if(|(_, sequence)| *sequence < through);
+        if !receipt.path.is_empty() && track.naming.is_none() {
             track.path = receipt.path;
         }
         let mut count = track.count_before(through);

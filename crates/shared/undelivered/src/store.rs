@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::warn;
 
-use crate::format::{Description, Position, Reader, Record};
+use crate::format::{Description, Naming, Position, Reader, Record, Renamed};
 use crate::{checked, epoch_ms, existing, make_directory, names, now_ms, remove, sync_directory, used_bytes};
 
 /// No node can fill home's disk beyond this. Further files stay on that node.
@@ -64,13 +64,33 @@ impl Saved {
             (Target::Stream(_), []) => "output",
             (Target::Stream(_), path) if path.starts_with(b"/dev/") => "terminal",
             (Target::Stream(_), _) => "pipe",
+            _ if self.renamed().is_some_and(|it| it.is_directory) => "directory",
             _ => "file",
         }
     }
 
     pub fn path(&self) -> Option<&Path> {
         let path = &self.description.path;
-        (self.kind() == "file" && !path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
+        let is_stream = matches!(self.description.target, Target::Stream(_));
+        (!is_stream && !path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
+    }
+
+    pub fn renamed(&self) -> Option<&Renamed> {
+        match &self.description.naming {
+            Some(Naming::Renamed(renamed)) => Some(renamed),
+            Some(Naming::Created) | None => None,
+        }
+    }
+
+    /// Returns whether the writes to a file with a new name begin with its creation, and so need no original.
+    pub fn is_whole(&self) -> bool {
+        let first = self.pieces.values().next().map(|piece| piece.position);
+        self.description.naming.is_some() && first == Some(Position::Truncate(0))
+    }
+
+    /// Returns the path that the file still has at home if a rename has not arrived.
+    pub fn former_path(&self) -> Option<&Path> {
+        Some(Path::new(OsStr::from_bytes(&self.renamed()?.from)))
     }
 
     /// Applies a description from a later file of the session.
@@ -84,6 +104,7 @@ impl Saved {
         if later.path.starts_with(b"/") || ours.path.is_empty() {
             ours.path = later.path;
         }
+        ours.naming = later.naming.or(ours.naming.take());
     }
 
     fn is_appended_file(&self) -> bool {
@@ -175,12 +196,14 @@ impl Contents {
                 .unwrap_or_default()
                 .split_off(&description.first);
             let has_data = pieces.values().any(|piece| piece.bytes > 0);
+            // A file without a path has been removed again.
+            let has_name = description.naming.is_some() && !pieces.is_empty() && !description.path.is_empty();
             let saved = match self
                 .saved
                 .entry((node.to_owned(), header.session.clone(), target))
             {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) if has_data => new.insert(Saved {
+                Entry::Vacant(new) if has_data || has_name => new.insert(Saved {
                     node: node.to_owned(),
                     is_restricted,
                     description: description.clone(),
@@ -192,7 +215,11 @@ impl Contents {
             saved.amend(description);
             saved.is_restricted |= is_restricted;
             saved.sources.push(Arc::clone(&source));
-            saved.pieces.extend(pieces.into_iter().filter(|_| has_data));
+            let changes = |piece: &Piece| piece.bytes > 0 || matches!(piece.position, Position::Truncate(_));
+            let pieces = pieces
+                .into_iter()
+                .filter(|(_, piece)| (has_data || has_name) && changes(piece));
+            saved.pieces.extend(pieces);
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 use std::collections::VecDeque;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,7 +12,7 @@ use afield_linux::Pid;
 
 use crate::copy::{Caveat, complete};
 use crate::directory::{Claim, Directory, expire};
-use crate::format::{Header, Outcome, Position, Progress, Reader};
+use crate::format::{Header, Naming, Outcome, Position, Progress, Reader, Renamed};
 use crate::ledger::Ledger;
 use crate::now_ms;
 use crate::store::{Contents, Store};
@@ -270,6 +271,35 @@ fn an_orphans_end_reaches_the_writes_that_were_fetched_before() {
         assert_eq!(recover(&directory, root.path()).unwrap().0, b"ab");
         assert_eq!(state(root.path()), (Some(outcome), Some(progress)));
         assert!(ledger.take_lost().is_empty());
+    }
+}
+
+#[test]
+fn a_copy_starts_from_the_renamed_file_under_either_name() {
+    for has_arrived in [false, true] {
+        let (root, mut ledger) = (temporary(), Ledger::default());
+        let (directory, mut claim) = claim(root.path());
+        let (old, new) = (root.path().join("old"), root.path().join("new"));
+        let (ours, other) = if has_arrived { (&new, &old) } else { (&old, &new) };
+        fs::write(ours, "ab").unwrap();
+        fs::write(other, "another file").unwrap();
+
+        let renamed = Renamed {
+            from: old.as_os_str().as_encoded_bytes().into(),
+            inode_number: ours.metadata().unwrap().ino(),
+            is_directory: false,
+        };
+        ledger.record(FILE, None, Position::At(2), (*b"c").into());
+        ledger.record_naming(FILE, None, Naming::Renamed(renamed));
+        let mut unconfirmed = ledger.unconfirmed(|_| 0);
+        unconfirmed[0].description.path = new.as_os_str().as_encoded_bytes().into();
+        claim.update(unconfirmed).unwrap();
+        claim.finish().unwrap();
+        assert_eq!(recover(&directory, root.path()).unwrap().0, b"abc");
+
+        let (_, through) = ledger.ask();
+        ledger.settle(FILE, through, Receipt::default());
+        assert!(ledger.unconfirmed(|_| 0).is_empty());
     }
 }
 

@@ -453,16 +453,17 @@ fn the_files_in_an_own_directory_are_kept_under_their_names() {
     arena.write("publishes.py", script!("spooling/publishes.py"));
     let job = start(&arena, r#"AFIELD_OWN=. exec "$@" python3 publishes.py 2> said"#);
     let guest = until_guest(&arena, "(made ");
-    arena.stop_relay();
+    // The node then continues to answer for a while.
+    arena.set_network_up(false);
     until_reported(&arena);
 
     let name = fs::read_to_string(format!("/proc/{}/comm", guest.as_raw_nonzero())).unwrap();
     let count = name.trim().strip_prefix("made ").unwrap();
     kill_agent(&arena, &job, true);
+    arena.stop_relay();
+    arena.set_network_up(true);
     arena.start_relay(&[]);
-    let check = format!(
-        r#""$@" true && (for n in $(seq {count}); do grep -qsx "result $n" out/$n $(find copies -name $n) || exit; done)"#
-    );
+    let check = format!(r#""$@" true && "$1" recover --json | python3 publishes.py check {count}"#);
     until_recovered(&arena, &check);
     job.wait().expect_exit(125);
     arena.expect_clean();

@@ -285,7 +285,11 @@ impl<'a> Report<'a> {
             .is_partial(saved)
             .then_some("partial, because other writes to this file are saved separately");
 
-        let all = Vec::from_iter([caveat.as_deref(), progress, partial].into_iter().flatten());
+        let renamed =
+            (saved.former_path()).map(|path| format!("renamed from {}", printable(&path.to_string_lossy())));
+
+        let all = [renamed.as_deref(), caveat.as_deref(), progress, partial];
+        let all = Vec::from_iter(all.into_iter().flatten());
         format!("{}{}\n", if all.is_empty() { "" } else { ": " }, all.join("; "))
     }
 
@@ -307,6 +311,11 @@ impl<'a> Report<'a> {
     }
 
     fn write_copy(&self, saved: &Saved, directory: &Path, settings: &Settings) -> Result<(), Failure> {
+        if saved.kind() == "directory" {
+            let caveat = "a directory is not copied, so look under both names".to_owned();
+            return output(&(label(saved) + &self.remarks(saved, Some(caveat))));
+        }
+
         let (copy, caveat) = recover_copy::write(saved, directory, settings).map_err(|error| {
             Failure::internal(format!(
                 "cannot copy {} to {}",
@@ -333,6 +342,7 @@ impl<'a> Report<'a> {
             "node": saved.node,
             "kind": saved.kind(),
             "path": null,
+            "renamed_from": null,
             "bytes": saved.bytes(),
             "outcome": outcome,
             "status": status,
@@ -342,6 +352,9 @@ impl<'a> Report<'a> {
         });
         if let Some(path) = saved.path() {
             crate::json_path::insert(&mut object, "path", path);
+        }
+        if let Some(path) = saved.former_path() {
+            crate::json_path::insert(&mut object, "renamed_from", path);
         }
         object
     }

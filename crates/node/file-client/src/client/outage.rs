@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use afield_abi::fuse::{Opcode, ROOT_INODE, RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_abi::fuse::{Attributes, Opcode, ROOT_INODE, RequestHeader, WriteReply, WriteRequest, write_flag};
 use afield_linux::Pid;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::stages::Exchange;
 use super::{Client, HomeReply};
 use crate::caches::CAPABILITIES;
-use crate::caches::effects::ReplyEffect;
+use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::caches::query_cache::InodeQuery;
 use crate::request::{Request, data_reply, encode};
 use crate::write_behind::WriteCompletion;
@@ -46,6 +46,25 @@ impl Client {
             (inode, path) = (parent, [&b"/"[..], &name[..], &path[..]].concat());
         }
         path.into_iter().skip(usize::from(inode != ROOT_INODE)).collect()
+    }
+
+    /// For a rename that the node has answered, returns the inode, its attributes and its former path. Symbolic links have no data
+    /// to recover, and are left out.
+    pub fn renamed_by(&self, request: &Request<'_>) -> Option<(u64, Attributes, Vec<u8>)> {
+        let ReplyEffect::Moved { old, to, new, .. } = reply_effect(request) else {
+            return None;
+        };
+        let inode = self.caches.kernel_cache.cached_entry(to, &new)?;
+        let held = || Some(self.caches.holdings.recent(inode, self.now)?.attributes);
+        let attributes = self
+            .caches
+            .attributes
+            .for_page_cache(inode, self.now)
+            .or_else(held)?;
+
+        let from = [&self.path_of(request.header.inode)[..], b"/", &old].concat();
+        matches!(attributes.mode & libc::S_IFMT, libc::S_IFREG | libc::S_IFDIR)
+            .then_some((inode, attributes, from))
     }
 
     /// Returns whether `request` asks for a file's capabilities, and the answer is not cached.
