@@ -97,8 +97,9 @@ pub(crate) fn start(
         )
     });
     let (membership, ticket) = joined.unzip();
+    let project = spawn.containment.as_ref().and_then(|it| it.project.as_ref());
     let job = Arc::new(Job::new(
-        (init, ticket),
+        (init, ticket, project.map(|project| project.digest)),
         channel,
         points.collect(),
         memory_mounts,
@@ -347,6 +348,7 @@ impl Monitor {
     }
 
     /// Ends the effect of `--own` for the daemons of a job. The user's promise has ended with that job, and they may stay for hours.
+    /// They only [share](afield_guests::Guests::job_served_by) the directories of later jobs.
     fn stop_holding(&self, heir: Pid) {
         if let Some(process) = self.supervisor.context.guests.lock().process_mut(heir)
             && process.deferral.1 == Scope::Delegation

@@ -62,6 +62,16 @@ def churn(directory):
         os.rmdir(f"{directory}/{number}")
 
 
+def churn_later(directory):
+    if os.fork() == 0:
+        os.closerange(3, 99)
+        while not os.path.exists("go"):
+            time.sleep(0.02)
+        churn(directory)
+        open("churned", "w").close()
+        os._exit(0)
+
+
 def hold():
     """Like Gradle, keeps a lock until a datagram asks for it."""
     lock, pings = open("cache", "a"), socket.socket(type=socket.SOCK_DGRAM)

@@ -185,19 +185,34 @@ daemon_writes() {
     stop
 }
 
-daemon_holds_nothing() {
+daemon_holds_for_jobs() {
+    mkdir tree other
+    # churn DIRECTORY OPTION...: prints the waits of a job that lets the daemon change the directory.
+    churn() { start "${@:2}" $peers build "churn('$1')" > /dev/null; count_waits /$1; }
+    run $peers build 1 > /dev/null
+    (($(churn tree) >= 60))
+    (($(churn tree --own tree) < 30))
+    (($(churn other --own tree) >= 60))
+
+    # The daemon may be working for a job that has promised nothing.
+    stay plain
+    (($(churn tree --own tree) >= 60))
+    stop
+}
+
+daemon_holds_nothing_alone() {
     configure 'own = ["tree"]'
     mkdir tree
     start $peers build 'churn("tree")' > /dev/null
     count_waits /tree > count
     (($(< count) < 30))
+    run $peers build 'churn_later("tree")' > /dev/null
 
-    # Now each change waits for home, and so cannot conflict with another process's.
     local daemon=$(ps_json 'jobs[0]["pid"]')
     waits() { afield explain $daemon | awk '$4 ~ "/tree" { sum += $1 } END { print sum + 0 }'; }
     local before=$(waits)
-    run $peers build 'churn("tree")' > /dev/null
-    (($(waits) - before >= 30))
+    touch go; await test -e churned
+    (($(waits) - before >= 60))
     stop
 }
 

@@ -33,7 +33,8 @@ modes! {
     each_job_has_its_own_ports [remote]: |mode| scenario(mode, "ports");
     a_stopped_job_carries_no_datagrams_of_others [remote]: |mode| scenario(mode, "datagrams");
     a_daemons_writes_arrive_with_the_job: |mode| scenario(mode, "daemon_writes");
-    a_daemon_holds_no_directory [remote]: |mode| scenario(mode, "daemon_holds_nothing");
+    a_daemon_holds_the_directories_of_running_jobs [remote]: |mode| scenario(mode, "daemon_holds_for_jobs");
+    a_daemon_holds_no_directory_between_jobs [remote]: |mode| scenario(mode, "daemon_holds_nothing_alone");
     daemons_have_no_place_in_the_queue: |mode| scenario(mode, "daemons_and_queue");
     containers_are_listed_and_stopped: |mode| scenario(mode, "listing");
     the_last_job_keeps_shared_memory: |mode| scenario(mode, "shared_memory");

@@ -81,6 +81,7 @@ impl std::fmt::Debug for NativeFirst {
 /// Accumulated statistics of a job's exited processes.
 #[derive(Debug, Default)]
 pub(crate) struct ExitedTotals {
+    /// Includes the waits of other jobs' daemons while this one runs.
     pub(crate) tally: Tally,
     /// Number of exited processes.
     pub(crate) processes: u32,

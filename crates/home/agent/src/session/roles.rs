@@ -2,6 +2,7 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_file_service::files::Occupancy;
@@ -10,7 +11,25 @@ use afield_linux::Pid;
 use super::Session;
 use super::export::confinement::Owner;
 use super::export::delegation::named_trees;
+use crate::process::daemons::served_jobs;
+use crate::process::job::Job;
 use crate::process::undo;
+
+impl Session {
+    /// Returns the jobs that must all have named a path for guest `pid` to hold it, or none if it may hold nothing. That is its own
+    /// job, but for a project's daemons it is the running ones.
+    fn owning_jobs(&self, pid: Pid) -> Vec<Arc<Job>> {
+        let Some(deputy) = self.guests.deputy(pid) else {
+            return Vec::new();
+        };
+        let served = served_jobs(&deputy, || self.guests.all_deputies());
+        let jobs = served.unwrap_or_else(|| vec![Arc::clone(&deputy.job_record)]);
+
+        let owns =
+            |job: &Arc<Job>| named_trees(job).is_some() && !job.has_returned_trees.load(Ordering::SeqCst);
+        if jobs.iter().all(owns) { jobs } else { Vec::new() }
+    }
+}
 
 impl Occupancy for Session {
     fn has_guests(&self) -> bool {
@@ -18,26 +37,26 @@ impl Occupancy for Session {
     }
 
     fn owns(&self, pid: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool {
-        let deputy = self.guests.deputy(pid);
-        let holdings = deputy
-            .as_ref()
-            .filter(|deputy| !deputy.job_record.has_returned_trees.load(Ordering::SeqCst))
-            .and_then(|deputy| deputy.job_record.holdings.get());
-        let trees = holdings.map_or(&[][..], |holdings| &holdings.directories);
-        !trees.is_empty() && directory().is_some_and(|path| trees.iter().any(|tree| path.starts_with(tree)))
+        let jobs = self.owning_jobs(pid);
+        let Some(path) = (!jobs.is_empty()).then(directory).flatten() else {
+            return false;
+        };
+        let mut all = jobs.iter().filter_map(|job| named_trees(job));
+        all.all(|holdings| holdings.directories.iter().any(|tree| path.starts_with(tree)))
     }
 
     fn names_file(&self, pid: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool {
         // Recording a change for a checkpoint opens the file, and could not wait for its lease.
-        let deputy = self.guests.deputy(pid).filter(|deputy| {
-            !deputy.job_record.has_returned_trees.load(Ordering::SeqCst) && undo::recorder_of(pid).is_none()
-        });
-        let Some(holdings) = deputy.as_ref().and_then(|it| named_trees(&it.job_record)) else {
+        let jobs = self.owning_jobs(pid);
+        if jobs.is_empty() || undo::recorder_of(pid).is_some() {
             return false;
-        };
+        }
 
         // Of a database's companions, SQLite locks only this one.
-        let is_named = |path: &[u8]| holdings.directories.iter().any(|it| it.as_bytes() == path);
+        let is_named = |path: &[u8]| {
+            let mut all = jobs.iter().filter_map(|job| named_trees(job));
+            all.all(|holdings| holdings.directories.iter().any(|it| it.as_bytes() == path))
+        };
         file().is_some_and(|path| {
             let path = path.as_os_str().as_bytes();
             is_named(path) || path.strip_suffix(b"-shm").is_some_and(is_named)

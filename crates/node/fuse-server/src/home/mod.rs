@@ -252,16 +252,26 @@ impl Home {
 }
 
 fn describe_caller(server: &FuseServer, pid: Pid) -> Caller {
-    let register = server.context.guests.lock();
+    let guests = &server.context.guests;
+    let register = guests.lock();
     let process = register.process(pid);
     let (job, scope) = process.map_or((pid, Default::default()), |process| process.deferral);
-    Caller {
+    let mut caller = Caller {
         pid,
         has_started: process.is_none_or(|process| process.executed),
         job,
         scope,
         step: process.and_then(|process| process.build_step),
+    };
+    drop(register);
+
+    // A daemon acts as a part of the running job, so that the two do not take directories from each other.
+    if job != pid
+        && let Some(served) = guests.job_served_by(pid)
+    {
+        (caller.job, caller.scope) = (served, afield_link::deferred::Scope::Delegation);
     }
+    caller
 }
 
 /// Records that thread `tid` is about to write with `RWF_APPEND` or `RWF_NOAPPEND`. Inspecting the call behind every

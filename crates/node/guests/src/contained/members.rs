@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use afield_link::deferred::Scope;
 use afield_linux::Pid;
 use afield_linux::proc::Status;
 use afield_sync::Mutex;
@@ -135,6 +136,30 @@ impl Guests {
         for member in table.threads.values_mut().filter(|member| member.guest == relay) {
             member.guest = heir;
         }
+    }
+
+    /// Returns the running job whose directories the daemons of `heir` may use, which is the newest in their container. They may be
+    /// working for any job there, so all must have `--own`.
+    pub fn job_served_by(&self, heir: Pid) -> Option<Pid> {
+        let container = self.job(heir)?.container?;
+        let table = self.members.table.lock();
+        let neighbours = table
+            .jobs
+            .iter()
+            .filter(|(_, job)| job.container == Some(container));
+        let mut relays = Vec::from_iter(neighbours.map(|(relay, job)| (job.started, *relay)));
+        drop(table);
+        relays.sort_unstable();
+
+        let (register, mut newest) = (self.lock(), None);
+        for (_, relay) in relays {
+            match register.process(relay).map(|process| process.deferral) {
+                Some((job, Scope::Delegation)) if job == relay => newest = Some(job),
+                Some((job, _)) if job == relay => return None,
+                _ => {}
+            }
+        }
+        newest
     }
 
     /// Returns the node's processes whose resources count as those of guest `pid`.

@@ -125,6 +125,9 @@ pub struct Job {
     init_descriptor: OwnedFd,
     /// In a project's container, the socket to that one's init. It kills the job when this is shut down, and then closes it.
     ticket: Option<OwnedFd>,
+    /// The digest of the project's container that it is in.
+    container: Option<u128>,
+    started: Instant,
     pub channel: Channel<ToInit, FromInit>,
     /// The job's mount points in the order of mounting, and whether each shows home's files.
     mounts: Vec<(PathBuf, bool)>,
@@ -136,7 +139,7 @@ pub struct Job {
 
 impl Job {
     pub fn new(
-        (init, ticket): (Pid, Option<OwnedFd>),
+        (init, ticket, container): (Pid, Option<OwnedFd>, Option<u128>),
         channel: Channel<ToInit, FromInit>,
         mounts: Vec<(PathBuf, bool)>,
         memory_mounts: Vec<(MountScope, OwnedFd)>,
@@ -145,6 +148,8 @@ impl Job {
             init,
             init_descriptor: pidfd::open(init)?,
             ticket,
+            container,
+            started: Instant::now(),
             channel,
             mounts,
             memory_mounts,

@@ -11,6 +11,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::headers::{opcode_of, requester_pid};
 use super::wal_readers::Starved;
 use super::{FileRequests, queued_replies};
+use crate::process::daemons::served_jobs;
 use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
 use crate::session::guests::events::Event;
@@ -192,7 +193,7 @@ impl FileRequests {
 }
 
 /// Adds a FUSE request to the round-trip statistics of the guest that made it, if that guest waits for
-/// the reply.
+/// the reply. A daemon's wait also counts for the jobs that it may be serving.
 fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, reply: &[u8]) {
     let Some(deputy) = deputies.get(requester_pid(&request.payload)) else {
         return;
@@ -202,10 +203,18 @@ fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, repl
         let path = files.tree.path_of_request(&request.payload);
         tracing::trace!(pid = %deputy.pid, ?cause, ?path, bytes, "waits: {}", operation.name());
         deputy.tally.lock().add(cause, operation, bytes);
-        if let Some(waits) = &mut *deputy.job_record.waits.lock() {
-            waits.add(cause, operation, Some(&path));
+
+        let mut served = served_jobs(&deputy, || deputies.all()).unwrap_or_default();
+        served.retain(|job| job.pid != deputy.job);
+        for job in &served {
+            job.exited.lock().tally.add(cause, operation, bytes);
         }
-        deputy.job_record.paths.lock().add(path, operation, bytes);
+        for job in served.iter().chain([&deputy.job_record]) {
+            if let Some(waits) = &mut *job.waits.lock() {
+                waits.add(cause, operation, Some(&path));
+            }
+            job.paths.lock().add(path.clone(), operation, bytes);
+        }
     }
 }
 

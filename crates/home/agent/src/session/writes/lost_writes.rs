@@ -23,6 +23,7 @@ use zerocopy::FromBytes;
 
 use super::Writes;
 use crate::files::unlocks::Debt;
+use crate::process::daemons::served_jobs;
 use crate::session::error::SessionError;
 use crate::session::export::delegation::named_trees;
 use crate::session::guests::pending::{Outstanding, PendingRequests};
@@ -170,10 +171,11 @@ impl Writes {
             .guests
             .deputy(pid)
             .filter(|_| !self.deaths.fencing().is_fenced(pid));
-        let Some((job, holdings)) = deputy
-            .as_ref()
-            .and_then(|it| Some((it.job, named_trees(&it.job_record)?)))
-        else {
+        let served = (deputy.as_ref()).and_then(|it| served_jobs(it, || self.guests.all_deputies()));
+        let Some((job, holdings)) = deputy.as_ref().and_then(|it| {
+            let mut jobs = served.iter().flatten().chain([&it.job_record]);
+            Some((it.job, jobs.find_map(|job| named_trees(job))?))
+        }) else {
             return self.end_job(pid, text);
         };
 
