@@ -18,5 +18,6 @@ mod named_files;
 mod quiet_directories;
 mod shared_files;
 mod trees;
+mod trials;
 mod unpacking;
 mod writes;
