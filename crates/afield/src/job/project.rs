@@ -9,7 +9,7 @@
 //! | `--fallback`, if the node is down or home has a build behind a volume | the whole file |
 //! | a node that afield chooses, as for `--on any` | the volumes |
 //! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
-//! | a symbolic link or a file in a path | that path |
+//! | a symbolic link in a path, or a file in place of a directory | that path |
 //! | `--no-network`, or a restricted node without `network` | the ports |
 //! | `--publish` or `--home-port` | each entry that has one of their ports, without a message |
 
@@ -37,7 +37,7 @@ use crate::config::node_directories::target_of;
 use crate::config::ports::Publish;
 use crate::config::{Settings, Source, absolute};
 use crate::failure::Failure;
-use crate::project::{Approval, CACHES, Contain, Project, ProjectFile, copy_patterns, tracked};
+use crate::project::{Approval, Contain, Project, ProjectFile, copy_patterns, path_of, tracked};
 
 /// The options that a project's file adds to a job. Paths are absolute.
 #[derive(Default)]
@@ -147,7 +147,7 @@ impl Merger<'_> {
             own: project
                 .own
                 .iter()
-                .filter_map(|entry| self.locate_own(entry.get_ref()))
+                .filter_map(|entry| self.locate(entry.get_ref(), true))
                 .collect(),
             container: self.container(&project)?,
         })
@@ -185,7 +185,8 @@ impl Merger<'_> {
     /// Returns whether a job with `--fallback` does without the file. cargo's runner is started for what home has built, which a
     /// volume would hide.
     fn yields_to_fallback(&mut self, project: &Project) -> bool {
-        let is_built = |entry: &&PathBuf| has_other_files(&self.path_of(entry), &self.settings.state);
+        let is_built =
+            |entry: &&PathBuf| has_other_files(&path_of(&self.file.root, entry), &self.settings.state);
         let volumes = project.volumes.iter().map(toml::Spanned::get_ref);
         let Some(entry) = volumes.filter(|_| self.settings.fallback.value).find(is_built) else {
             return false;
@@ -199,34 +200,21 @@ impl Merger<'_> {
         true
     }
 
-    fn path_of(&self, entry: &Path) -> PathBuf {
-        match entry.strip_prefix(CACHES) {
-            Ok(inner) => target_of(CACHES.as_ref()).join(inner),
-            Err(_) => self.file.root.join(entry),
-        }
-    }
-
-    /// Returns the absolute path of an entry. The approval does not cover symbolic links, which a `git pull` can add.
-    fn locate(&mut self, entry: &Path) -> Option<PathBuf> {
-        let path = self.path_of(entry);
+    /// Returns the absolute path of an entry, which need not exist. The approval does not cover symbolic links, which a `git pull`
+    /// can add.
+    fn locate(&mut self, entry: &Path, may_be_file: bool) -> Option<PathBuf> {
+        let path = path_of(&self.file.root, entry);
         let target = target_of(&path);
-        if target != path || !may_be_directory(&path) {
+        let is_usable = may_be_directory(&path) || may_be_file && path.is_file();
+        if target != path || !is_usable {
             self.note(format!(
-                "`{}` is left out: its path has a symbolic link, or it is not a directory",
-                entry.display()
+                "`{}` is left out: its path has a symbolic link, or it is not a directory{}",
+                entry.display(),
+                if may_be_file { " or a regular file" } else { "" }
             ));
             return None;
         }
         Some(target)
-    }
-
-    /// Like [`locate`](Self::locate), but an entry of `own` may also be a regular file.
-    fn locate_own(&mut self, entry: &Path) -> Option<PathBuf> {
-        let path = self.path_of(entry);
-        match path.is_file() && target_of(&path) == path {
-            true => Some(path),
-            false => self.locate(entry),
-        }
     }
 
     fn volumes(&mut self, project: &Project) -> Result<(Vec<PathBuf>, Vec<Selection>), Failure> {
@@ -247,7 +235,7 @@ impl Merger<'_> {
             resources::requested(&given.resources, settings.saved_directories(&settings.on.value))?;
         let (mut added, mut copies) = (Vec::new(), Vec::new());
         for entry in &project.volumes {
-            let Some(target) = self.locate(entry.get_ref()) else {
+            let Some(target) = self.locate(entry.get_ref(), false) else {
                 continue;
             };
             copies.extend(copy_patterns::selection(project, entry.get_ref(), &target));

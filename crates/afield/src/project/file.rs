@@ -11,6 +11,7 @@ use toml::Spanned;
 
 use super::worktree::Checkout;
 use crate::config::file::{self, Invalid};
+use crate::config::node_directories::target_of;
 use crate::config::ports::{self, Conflict, Port, Publish, PublishList};
 use crate::config::{ConfigError, environment};
 
@@ -20,7 +21,7 @@ pub const NAME: &str = afield_view::project_file::NAME;
 pub const IGNORE_VARIABLE: &str = "AFIELD_NO_PROJECT";
 
 /// The only place outside the project where it can have volumes. Go keeps its outputs there.
-pub const CACHES: &str = "~/.cache";
+const CACHES: &str = "~/.cache";
 
 /// The keys of the file. Paths are relative to its directory.
 #[derive(Debug, Default, Deserialize)]
@@ -87,9 +88,13 @@ impl Project {
         }
 
         super::copy_patterns::validate(&self)?;
-        if let Some(entry) = self.own.iter().find(|entry| !descends(entry.get_ref())) {
+        let is_valid = |path: &Path| match path.strip_prefix("~") {
+            Ok(inner) => descends(inner) && inner.file_name().is_some(),
+            Err(_) => descends(path),
+        };
+        if let Some(entry) = self.own.iter().find(|entry| !is_valid(entry.get_ref())) {
             let why = format!(
-                "`{}` must be a relative path in the project",
+                "`{}` must be a relative path in the project, or below ~",
                 entry.get_ref().display()
             );
             return Err((entry.span(), why));
@@ -130,6 +135,20 @@ fn descends(path: &Path) -> bool {
         && path
             .components()
             .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
+/// Returns the absolute path of an entry in the file of the project in `root`. It follows only a symbolic link directly in `~`, such
+/// as `~/.cache`, which is the user's. Any other may have come with a repository.
+pub fn path_of(root: &Path, entry: &Path) -> PathBuf {
+    let mut names = entry.iter();
+    match (names.next(), names.next()) {
+        (Some(home), Some(first)) if home == "~" => {
+            let mut path = target_of(&Path::new(home).join(first));
+            path.extend(names);
+            path
+        }
+        _ => root.join(entry),
+    }
 }
 
 fn has_file(directory: &Path) -> bool {
@@ -256,6 +275,10 @@ mod tests {
             ("volumes = ['a']\ncopy = ['!a/../b']", "2: `copy`: `!a/../b` must"),
             ("volumes = ['a']\ncopy = ['/a/b']", "2: `copy`: `/a/b` must"),
             ("own = ['']", "1: `own`: `` must be"),
+            ("own = ['~']", "1: `own`: `~` must be"),
+            ("own = ['~/.']", "1: `own`: `~/.` must be"),
+            ("own = ['~/a/../..']", "1: `own`: `~/a/../..` must be"),
+            ("own = ['/etc']", "1: `own`: `/etc` must be"),
             ("own = [“a”]", "1: the line contains a typographic"),
             ("contain = 'job'", "1: `contain`: expected true, false or"),
             ("publish = [80]", "1: `publish`: only with"),
@@ -279,8 +302,7 @@ mod tests {
 
     #[test]
     fn no_accepted_path_leads_upwards() {
-        let text =
-            "\u{feff}Contain = true\r\nVOLUMES = ['./a/.b', '~/.cache/go']\r\nown = ['.']\npublish = [80]";
+        let text = "\u{feff}Contain = true\r\nVOLUMES = ['./a/.b', '~/.cache/go']\r\nown = ['.', '~/.a/b']\npublish = [80]";
         assert_eq!(parse(text.as_bytes()).unwrap().volumes.len(), 2);
 
         afield_fuzz::run(&[text.as_bytes().to_vec()], |_, bytes| {

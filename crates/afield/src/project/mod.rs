@@ -5,10 +5,11 @@ pub mod copy_patterns;
 mod editor_outputs;
 mod file;
 pub mod git;
+mod lock_files;
 mod makefile;
 mod pattern_warnings;
 pub mod proposal;
 pub mod tracked;
 mod worktree;
 
-pub use file::{Approval, CACHES, Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored};
+pub use file::{Approval, Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored, path_of};

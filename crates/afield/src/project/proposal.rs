@@ -1,32 +1,31 @@
 //! Proposes an `afield.toml` from a project's files. None of its code or tools is run.
 //!
 //! A volume starts empty, always exists and hides home's files, so it is proposed only for large outputs that a tool makes by itself.
-//! Installed trees stay at home, where editors need them, and get `own`.
+//! Everything else stays at home, where editors need it, and `own` names the whole checkout.
 //!
-//! | project | volumes | own |
+//! | project | volumes | further entries of `own` |
 //! |---|---|---|
-//! | cargo | `target` | |
+//! | cargo | `target` | its [lock files](lock_files) |
 //! | Go | `~/.cache/go-build` | |
 //! | CMake, Autoconf | `build` | |
-//! | Gradle, Maven | `build` or `target` of each module | |
-//! | Python, uv | | `.tox` and `.nox`, if they are in use |
-//! | Node.js, pnpm | | `node_modules`, also of each package of a pnpm workspace |
+//! | Gradle | `build` of each module | its lock files |
+//! | Maven | `target` of each module | |
+//! | mypy | `.mypy_cache` | |
 //!
-//! The caches of pytest and Ruff get neither. These tools write a `.gitignore` only into a directory that they have created. A volume
-//! would save a repeated pytest two waits, and `own` saves it none. Editors run mypy, and any import at home writes bytecode to
-//! `.venv`, which would end a job that holds those directories.
+//! mypy's cache consists of many databases, each of which it locks. It writes a `.gitignore` there after each run, so the volume
+//! stays out of `git status`. pytest and Ruff do that only in a directory that they have created, and their caches get no volume.
 //!
 //! A comment in the file says why a directory is left out: git or Jujutsu tracks files there, a makefile has a rule for it, or it
 //! seems to have sources.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use afield_link::resources::DIRECTORIES_MAX;
 use afield_text::printable;
 
 use super::git::tracked_in;
-use super::{CACHES, NAME};
-use super::{editor_outputs, makefile, tracked};
+use super::{NAME, editor_outputs, lock_files, makefile, path_of, tracked};
 use crate::config::node_directories::target_of;
 use crate::failure::{Failure, error_text};
 
@@ -47,7 +46,30 @@ const GRADLE: [&str; 4] = [
     "settings.gradle.kts",
 ];
 
-const PNPM_WORKSPACE: &str = "pnpm-workspace.yaml";
+/// Further signs of a project's top directory.
+const OTHER_MARKS: [&str; 9] = [
+    "package.json",
+    "pnpm-workspace.yaml",
+    "pom.xml",
+    "Makefile",
+    "configure",
+    "meson.build",
+    ".git",
+    ".hg",
+    ".jj",
+];
+
+/// The files that only a project with mypy has, and those that may name it.
+const MYPY: [&str; 3] = ["mypy.ini", ".mypy.ini", ".mypy_cache"];
+const PYTHON_TOOL_LISTS: [&str; 7] = [
+    "pyproject.toml",
+    "setup.cfg",
+    "tox.ini",
+    "noxfile.py",
+    "requirements.txt",
+    "requirements-dev.txt",
+    ".pre-commit-config.yaml",
+];
 
 /// The entries that CMake, Autoconf and Gradle leave in a build directory.
 const BUILD_MARKS: [&str; 6] = [
@@ -63,7 +85,7 @@ const BUILD_MARKS: [&str; 6] = [
 const MODULE_DEPTH_MAX: usize = 3;
 const WITHOUT_MODULES: [&str; 4] = ["src", "build", "target", "node_modules"];
 
-/// The most directories of one key. A job's options need room for further volumes.
+/// The most volumes. A job's options need room for further ones.
 const ENTRIES_MAX: usize = DIRECTORIES_MAX * 3 / 4;
 
 const HEAD: &str = "\
@@ -80,14 +102,15 @@ const VOLUMES: &str = "\
 # `afield node volumes NODE --copy PATH` copies files from them to this machine.
 volumes";
 
-const OWN: &str = "\
-# You promise that no other program changes these directories while a job runs. The job can then create and
-# change files there without waiting for this machine each time.
-own";
-
-const UV: &str = "
-# `.venv` is not listed in `own`, because Python on this machine writes its bytecode there.
-# While no program on this machine uses `.venv`, `afield run --own .venv uv sync` installs much faster.
+const OWN: &str = "
+# Jobs change the files in these directories without waiting for this machine, which makes most tools much faster. The files
+# stay here, and you can keep editing them and using git. The changes arrive a moment late, so you give up this:
+# - If a job and a program here claim the same name at the same moment, such as a lock file, the job ends with status 125.
+#   So it does if both change a file while the link is down. Both keep their data.
+# - Programs that each write a file and then look for the other's may both find nothing, and nobody is told.
+# - A job's file may appear with a time a moment in the past, which a loop around `find -newer` can miss.
+# Remove \".\" if a job coordinates with a program on this machine in such a way.
+# A file that you list by itself, such as \"db.sqlite3\", is also locked without waiting. Its locks still exclude every other program.
 ";
 
 const PORTS: &str = "
@@ -104,16 +127,13 @@ const PORTS: &str = "
 /// A directory as the file names it, and what it is for.
 type Entry = (String, &'static str);
 
-/// Returns why a key must not name a directory, given the project's and the directory's absolute paths.
-type Objection = fn(&Path, &Path) -> Option<String>;
-
 pub fn propose(root: &Path) -> Result<String, Failure> {
     let has = |names: &[&str]| has_any(root, names);
-    let (volumes, own) = (outputs(root), installed_trees(root));
-    if volumes.is_empty() && own.is_empty() && !(has(&PYTHON) || has(&GRADLE) || has(&["pom.xml"])) {
+    let volumes = outputs(root);
+    if volumes.is_empty() && !(has(&PYTHON) || has(&GRADLE) || has(&OTHER_MARKS)) {
         return Err(Failure::internal(format!(
-            "found no cargo, Python, Node.js, Go, Gradle, Maven, CMake or Autoconf project here: run this in its top directory, \
-             or write `contain = \"project\"` to {NAME} first"
+            "found no cargo, Python, Node.js, Go, Gradle, Maven, CMake or make project here, and no repository: run this in its top \
+             directory, or write `contain = \"project\"` and `own = [\".\"]` to {NAME} first"
         )));
     }
 
@@ -125,16 +145,14 @@ pub fn propose(root: &Path) -> Result<String, Failure> {
         )));
     }
 
-    let (volumes, omitted_volumes) = select(root, volumes, "volumes", objection_to_volume);
-    let (own, omitted_own) = select(root, own, "own", |_, _| None);
+    let (volumes, omitted_volumes) = select(root, volumes);
     Ok([
         HEAD,
         &list(VOLUMES, &volumes),
         &omitted_volumes,
         &editor_outputs::propose(root, volumes.iter().map(|(path, _)| path.as_str())),
-        &list(OWN, &own),
-        &omitted_own,
-        if has(&["uv.lock"]) { UV } else { "" },
+        OWN,
+        &own(root),
         PORTS,
     ]
     .concat())
@@ -159,6 +177,7 @@ fn outputs(root: &Path) -> Vec<Entry> {
             "build",
             "the build directory; configure it once on each node",
         ),
+        (uses_mypy(root), ".mypy_cache", "mypy's cache"),
     ]);
 
     for (names, output, purpose) in [
@@ -181,23 +200,56 @@ fn outputs(root: &Path) -> Vec<Entry> {
     entries
 }
 
-/// Returns the candidates for `own`.
-fn installed_trees(root: &Path) -> Vec<Entry> {
-    let has = |names: &[&str]| has_any(root, names);
-    let python = has(&PYTHON);
-    let mut entries = applicable(&[
-        (has(&["tox.ini"]), ".tox", "tox's environments"),
-        (python && has(&["noxfile.py"]), ".nox", "Nox's environments"),
-        (
-            has(&["package.json", PNPM_WORKSPACE]),
-            "node_modules",
-            "packages, and the caches of Vite and others",
-        ),
-    ]);
+fn uses_mypy(root: &Path) -> bool {
+    let names_it = |name: &&str| text_of(&root.join(name)).contains("mypy");
+    has_any(root, &MYPY) || has_any(root, &PYTHON) && PYTHON_TOOL_LISTS.iter().any(names_it)
+}
 
-    let packages = modules(root, &["package.json"], has(&[PNPM_WORKSPACE])).into_iter();
-    entries.extend(packages.map(|package| (package + "node_modules", "pnpm's links to packages")));
-    entries
+/// A file that cannot be read only goes without a proposal.
+pub(super) fn text_of(path: &Path) -> String {
+    // Opening a FIFO would block.
+    let file = path
+        .is_file()
+        .then(|| File::open(path).and_then(afield_text::file::read));
+    afield_text::file::decode(&file.and_then(Result::ok).unwrap_or_default())
+}
+
+/// Formats the key `own`.
+fn own(root: &Path) -> String {
+    let has = |names: &[&str]| has_any(root, names);
+    let mut entries: Vec<Entry> = Vec::new();
+    if has(&["Cargo.toml"]) {
+        entries.extend(
+            lock_files::of_cargo()
+                .into_iter()
+                .map(|path| (path, "cargo's locks")),
+        );
+    }
+    if has(&GRADLE) {
+        entries.extend(
+            lock_files::of_gradle(root)
+                .into_iter()
+                .map(|path| (path, "Gradle's locks")),
+        );
+    }
+
+    // The home directory has the caches and locks of unknown programs.
+    let owns_checkout = !target_of("~".as_ref()).starts_with(root);
+    let comment_sign = if owns_checkout { "" } else { "# " };
+    if !owns_checkout && has(&["package.json"]) {
+        entries.push((
+            "node_modules".to_owned(),
+            "packages, and the caches of Vite and others",
+        ));
+    }
+
+    match entries.is_empty() {
+        true => format!("{comment_sign}own = [\".\"]\n"),
+        false => format!(
+            "own = [\n    {comment_sign}\".\", # the whole checkout\n{}]\n",
+            lines(&entries)
+        ),
+    }
 }
 
 fn applicable(entries: &[(bool, &str, &'static str)]) -> Vec<Entry> {
@@ -239,16 +291,13 @@ fn subdirectories(root: &Path, parent: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the candidates that `key` may name, and a comment on each of the others.
-fn select(root: &Path, mut candidates: Vec<Entry>, key: &str, objection: Objection) -> (Vec<Entry>, String) {
+/// Returns the candidates that may be volumes, and a comment on each of the others.
+fn select(root: &Path, mut candidates: Vec<Entry>) -> (Vec<Entry>, String) {
     let mut seen = std::collections::HashSet::new();
     candidates.retain(|(name, _)| seen.insert(name.clone()));
     let surplus = candidates.split_off(candidates.len().min(ENTRIES_MAX));
 
-    let locate = |(name, _): &Entry| match Path::new(name).strip_prefix(CACHES) {
-        Ok(inner) => target_of(CACHES.as_ref()).join(inner),
-        Err(_) => root.join(name),
-    };
+    let locate = |(name, _): &Entry| path_of(root, name.as_ref());
     let paths: Vec<PathBuf> = candidates.iter().map(locate).collect();
     let found = tracked_in(root, &paths);
 
@@ -258,16 +307,16 @@ fn select(root: &Path, mut candidates: Vec<Entry>, key: &str, objection: Objecti
             _ if path.is_symlink() || path.is_file() => Some("it is a symbolic link or a file".to_owned()),
             Err(error) => Some(format!("{} may track files there: {error}", error.tool)),
             Ok(Some(tracked)) => Some(format!("it {}", tracked::describe(tracked, root))),
-            Ok(None) => objection(root, path),
+            Ok(None) => objection_to_volume(root, path),
         };
         match why {
-            Some(why) => comments.push(format!("`{}` is left out of `{key}`: {why}.", entry.0)),
+            Some(why) => comments.push(format!("`{}` is left out of `volumes`: {why}.", entry.0)),
             None => chosen.push(entry),
         }
     }
     if let Some((first, _)) = surplus.first() {
         comments.push(format!(
-            "`{first}` and any later modules are left out of `{key}`: there are more than {ENTRIES_MAX}."
+            "`{first}` and any later modules are left out of `volumes`: there are more than {ENTRIES_MAX}."
         ));
     }
 
@@ -300,8 +349,16 @@ fn objection_to_volume(root: &Path, path: &Path) -> Option<String> {
         .then(|| "it has files, and does not seem to be a build directory".to_owned())
 }
 
-/// Formats a key with its entries, if there are any. Neighbours with the same purpose share a comment.
+/// Formats a key with its entries, if there are any.
 fn list(key: &str, entries: &[Entry]) -> String {
+    match entries.is_empty() {
+        true => String::new(),
+        false => format!("\n{key} = [\n{}]\n", lines(entries)),
+    }
+}
+
+/// Neighbours with the same purpose share a comment.
+fn lines(entries: &[Entry]) -> String {
     let (mut lines, mut previous) = (String::new(), "");
     for (path, purpose) in entries {
         let path = toml::Value::from(path.as_str());
@@ -310,11 +367,7 @@ fn list(key: &str, entries: &[Entry]) -> String {
             false => format!("    {path}, # {purpose}\n"),
         };
     }
-
-    match lines.is_empty() {
-        true => lines,
-        false => format!("\n{key} = [\n{lines}]\n"),
-    }
+    lines
 }
 
 #[cfg(test)]
@@ -322,13 +375,14 @@ mod tests {
     use super::*;
     use crate::project::ProjectFile;
 
-    /// Returns the proposal for a project with these files, and its directories: the volumes, a bar, and the others.
+    /// Returns the proposal for a project with these files, and its volumes. A file has the text after its `=`.
     fn proposal(files: &str) -> (String, String) {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().to_owned();
-        for name in files.split(' ') {
+        for file in files.split(' ') {
+            let (name, text) = file.split_once('=').unwrap_or((file, "build:"));
             std::fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
-            std::fs::write(root.join(name), "build:").unwrap();
+            std::fs::write(root.join(name), text).unwrap();
         }
 
         let text = propose(&root).unwrap();
@@ -336,35 +390,46 @@ mod tests {
         let project = ProjectFile { root, bytes }.parse().unwrap();
         assert_eq!(project.contain, crate::project::Contain::Project);
 
-        let lists = [&project.volumes, &project.own].map(|list| {
-            let paths = list.iter().map(|path| path.get_ref().to_str().unwrap());
-            paths.collect::<Vec<_>>().join(" ")
-        });
-        (text, lists.join("|"))
+        let paths = project
+            .volumes
+            .iter()
+            .map(|path| path.get_ref().to_str().unwrap());
+        (text, paths.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn own_names_the_checkout_and_lock_files() {
+        assert!(proposal("setup.py").0.contains("\nown = [\".\"]\n"));
+
+        let wrapper = "gradle/wrapper/gradle-wrapper.properties=distributionUrl=/gradle-8.5-bin.zip";
+        let (text, _) = proposal(&format!("build.gradle {wrapper}"));
+        assert!(text.contains("\n    \".\", #"), "{text}");
+        assert!(
+            text.contains("\".gradle/8.5/fileHashes/fileHashes.lock\""),
+            "{text}"
+        );
+        assert!(!proposal("build.gradle").0.contains("fileHashes"));
     }
 
     #[test]
     fn each_kind_of_project_gets_its_directories() {
         for (files, expected) in [
-            ("Cargo.toml pyproject.toml", "target|"),
-            ("setup.py .pytest_cache/x .ruff_cache/x", "|"),
-            ("uv.lock tox.ini .mypy_cache/x", "|.tox"),
-            ("requirements.txt .venv/pyvenv.cfg noxfile.py", "|.nox"),
-            ("package.json a/package.json", "|node_modules"),
-            (
-                "package.json pnpm-workspace.yaml apps/a/package.json node_modules/b/package.json",
-                "|node_modules apps/a/node_modules",
-            ),
-            ("go.mod", "~/.cache/go-build|"),
-            ("CMakeLists.txt", "build|"),
-            ("CMakeLists.txt build/CMakeCache.txt", "build|"),
-            ("CMakeLists.txt build.gradle src/x", "build|"),
+            ("Cargo.toml pyproject.toml", "target"),
+            ("setup.py .pytest_cache/x .ruff_cache/x", ""),
+            ("uv.lock tox.ini .mypy_cache/x", ".mypy_cache"),
+            ("pyproject.toml=[tool.mypy]", ".mypy_cache"),
+            ("package.json a/package.json", ""),
+            ("Makefile", ""),
+            ("go.mod", "~/.cache/go-build"),
+            ("CMakeLists.txt", "build"),
+            ("CMakeLists.txt build/CMakeCache.txt", "build"),
+            ("CMakeLists.txt build.gradle src/x", "build"),
             (
                 "settings.gradle.kts a/b/build.gradle.kts a/b/src/x z\"/build.gradle z\"/src/x",
-                "z\"/build a/b/build|",
+                "z\"/build a/b/build",
             ),
-            ("pom.xml src/x src/it/pom.xml src/it/src/x", "target|"),
-            ("pom.xml core/pom.xml core/src/x", "core/target|"),
+            ("pom.xml src/x src/it/pom.xml src/it/src/x", "target"),
+            ("pom.xml core/pom.xml core/src/x", "core/target"),
         ] {
             assert_eq!(proposal(files).1, expected, "{files}");
         }
@@ -380,7 +445,7 @@ mod tests {
             ("CMakeLists.txt .git/HEAD .git/index", "git may track files there"),
         ] {
             let (text, directories) = proposal(files);
-            assert_eq!(directories, "|", "{files}");
+            assert_eq!(directories, "", "{files}");
             assert!(
                 text.contains(&format!("# `build` is left out of `volumes`: {why}")),
                 "{text}"

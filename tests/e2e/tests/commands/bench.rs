@@ -240,7 +240,10 @@ END
     }
     let commands = arena.output("cat measured.log");
     assert!(commands.contains("--own . -- sh -c rm -rf libffi"), "{commands}");
-    assert_eq!(arena.output("cat measured.toml").trim(), "contain = \"project\"");
+    assert_eq!(
+        arena.output("cat measured.toml").trim(),
+        "contain = \"project\"\nown = [\".\"]"
+    );
 
     for (instead, message) in [
         ("true", "afield has a missing or outdated result"),

@@ -38,6 +38,11 @@ fn a_volume_hides_no_file_that_jujutsu_tracks() {
 }
 
 #[test]
+fn own_may_name_files_below_the_home_directory() {
+    in_project(script!("habits/own_files.sh"));
+}
+
+#[test]
 fn misplaced_patterns_get_warnings() {
     in_project(script!("habits/patterns.sh"));
 }

@@ -10,7 +10,7 @@ use crate::cli::Init;
 use crate::config::Settings;
 use crate::failure::{Failure, about};
 use crate::output::output;
-use crate::project::{Approval, NAME, ProjectFile, proposal};
+use crate::project::{Approval, NAME, Project, ProjectFile, path_of, proposal};
 
 pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
@@ -37,7 +37,7 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     }
 
     let project = file.parse()?;
-    show(&file)?;
+    show(&file, &project)?;
     for warning in project.warnings() {
         afield_proto::print_notice(format!("{name}: {warning}"));
     }
@@ -57,9 +57,16 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     }
 }
 
-fn show(file: &ProjectFile) -> Result<(), Failure> {
+fn show(file: &ProjectFile, project: &Project) -> Result<(), Failure> {
     for line in file.text().lines() {
         output(&format!("    {}\n", printable(&line.replace('\t', " "))))?;
+    }
+
+    // Escapes can disguise these in the text.
+    let entries = project.own.iter().map(|entry| entry.get_ref());
+    for entry in entries.filter(|entry| entry.starts_with("~")) {
+        let path = printable(&path_of(&file.root, entry).to_string_lossy());
+        output(&format!("`own` also applies outside the project, to {path}\n"))?;
     }
     Ok(())
 }
