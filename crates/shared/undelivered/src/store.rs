@@ -215,11 +215,10 @@ impl Contents {
             saved.amend(description);
             saved.is_restricted |= is_restricted;
             saved.sources.push(Arc::clone(&source));
-            let changes = |piece: &Piece| piece.bytes > 0 || matches!(piece.position, Position::Truncate(_));
-            let pieces = pieces
-                .into_iter()
-                .filter(|(_, piece)| (has_data || has_name) && changes(piece));
-            saved.pieces.extend(pieces);
+            let is_named = saved.description.naming.is_some();
+            let is_mark = |piece: &Piece| is_named && piece.bytes == 0 && piece.position == Position::At(0);
+            let counts = |(_, piece): &(u64, Piece)| (has_data || has_name) && !is_mark(piece);
+            saved.pieces.extend(pieces.into_iter().filter(counts));
         }
         Ok(())
     }
