@@ -10,7 +10,7 @@ mod devices;
 mod facts;
 mod fallback;
 mod gradle;
-mod nested;
+pub mod nested;
 mod password;
 pub mod periodic;
 mod plan;

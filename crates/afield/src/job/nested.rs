@@ -37,7 +37,7 @@ pub fn is_within_job() -> bool {
     std::env::var_os(CONFINED_VARIABLE).is_some() || is_contained()
 }
 
-fn is_contained() -> bool {
+pub fn is_contained() -> bool {
     std::path::Path::new(DESCRIPTION_PATH).exists()
 }
 

@@ -134,7 +134,10 @@ fn job(
     git::cross_mount_points(&view.resources);
 
     let description = describe(plan, &node.name)?;
-    let containment = (plan.container.as_ref()).map(|it| it.containment(&mut view, description));
+    let mut containment = (plan.container.as_ref()).map(|it| it.containment(&mut view, description));
+    if let Some(containment) = &mut containment {
+        containment.started_in = plan.project.clone().map(Into::into);
+    }
     let has_checkpoints = plan.periodic.checkpoint_every.is_some();
     // These are the options that the job would accept in addition to its own.
     let remedies = Remedies {

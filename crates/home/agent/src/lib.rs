@@ -61,7 +61,7 @@ use afield_sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use thiserror::Error;
 
 use crate::connect::{Connections, MainRequest};
-use crate::listener::Listener;
+use crate::listener::{Listener, stopping};
 use crate::migration::Migrator;
 use crate::session::SessionError;
 use crate::session::deaths::shutdown::SHUTDOWN_TIMEOUT;
@@ -182,6 +182,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         is_forsaken: false,
     };
     agent.run_main_loop(&requests);
+    agent.end_daemons(&requests);
     agent.shut_down(requests);
     Ok(())
 }
@@ -265,24 +266,42 @@ impl Agent {
 
             let timeouts = [views_due, instances_due, idle_left].into_iter().flatten();
             match requests.recv_timeout(timeouts.fold(REACHABLE_INTERVAL, Duration::min)) {
-                Ok(MainRequest::StartNode(link, answer)) => {
-                    let started =
-                        daemon::start_node(&connections.configuration.current().node_arguments, link);
-                    let _ = answer.send(started.map(|child| self.add_child(child)));
-                }
-                Ok(MainRequest::StartLogin(login, answer)) => {
-                    let started = login.start();
-                    let _ = answer.send(started.map(|(child, shell)| (self.add_child(child), shell)));
-                }
-                Ok(MainRequest::SessionOver(pid)) => {
-                    self.save_access_history();
-                    connections.activity.touch();
-                    pid.into_iter().for_each(|pid| self.end_child(pid));
-                }
-                Ok(MainRequest::EndLogin(pid)) => self.end_child(pid),
                 Ok(MainRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
-                Ok(MainRequest::ViewInUse) | Err(RecvTimeoutError::Timeout) => {}
+                Ok(request) => self.serve_request(request),
+                Err(RecvTimeoutError::Timeout) => {}
             }
+        }
+    }
+
+    fn serve_request(&mut self, request: MainRequest) {
+        match request {
+            MainRequest::StartNode(link, answer) => {
+                let started =
+                    daemon::start_node(&self.connections.configuration.current().node_arguments, link);
+                let _ = answer.send(started.map(|child| self.add_child(child)));
+            }
+            MainRequest::StartLogin(login, answer) => {
+                let started = login.start();
+                let _ = answer.send(started.map(|(child, shell)| (self.add_child(child), shell)));
+            }
+            MainRequest::SessionOver(pid) => {
+                self.save_access_history();
+                self.connections.activity.touch();
+                pid.into_iter().for_each(|pid| self.end_child(pid));
+            }
+            MainRequest::EndLogin(pid) => self.end_child(pid),
+            MainRequest::Stop | MainRequest::ViewInUse => {}
+        }
+    }
+
+    /// Lets the jobs' daemons end while their files still work. A shutdown has ended ssh too, so that may need a new login.
+    fn end_daemons(&mut self, requests: &Receiver<MainRequest>) {
+        let (mut shutdown, mut request) = (stopping::Shutdown::begin(), None);
+        while shutdown.advance(&self.connections.sessions.all()) {
+            request
+                .into_iter()
+                .for_each(|request| self.serve_request(request));
+            request = requests.recv_timeout(stopping::POLL_INTERVAL).ok();
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::process::{self, Forked, Title};
 use afield_home_sys::signals::{self, INFO_BYTES, only};
 use afield_home_sys::witness::Witness;
-use afield_link::contain::SI_GROUP;
+use afield_link::contain::{SI_GROUP, SI_MEMBERS};
 use afield_linux::{Errno, Pid, proc};
 use afield_proto::messages::FromDeputy;
 use afield_sync::Mutex;
@@ -68,7 +68,7 @@ pub(crate) fn end() {
 pub(crate) fn mark(info: &mut [u8; INFO_BYTES]) {
     let [signal, _, code, _, sender, ..]: [i32; 32] = zerocopy::transmute!(*info);
     let is_for_group = match &mut *ROLE.lock() {
-        _ if signal == libc::SIGCHLD => false,
+        _ if signal == libc::SIGCHLD || code == SI_MEMBERS => false,
         Role::First(witness) => {
             await_repetition(witness, signal, Pid::from_raw(sender));
             take(witness, signal)

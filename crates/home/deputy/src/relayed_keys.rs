@@ -23,6 +23,8 @@ const FOREGROUND_INTERVAL: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
 };
+/// How often it checks whether a prompt for a passphrase has ended.
+const PROMPT_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the callers may take to react to a signal.
 const REACTION_TIME_MAX: Duration = Duration::from_millis(500);
 const KEYS: [(SpecialCodeIndex, Signal); 2] = [
@@ -52,6 +54,10 @@ impl Keyboard {
     pub fn read(&self, worker: &mut Worker<'_>, keys: &mut [u8]) -> Result<usize, Errno> {
         *UNANSWERED.lock() = None;
         while !worker.cancelled() {
+            if relayed_terminal::has_passphrase_prompt(&self.terminal) {
+                std::thread::sleep(PROMPT_INTERVAL);
+                continue;
+            }
             match self.read_now(keys) {
                 Err(Errno::EAGAIN) => {}
                 result => return result,

@@ -5,16 +5,20 @@
 
 use std::fs::File;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 
 use afield_home_sys::process;
 use afield_link::contain::{Containment, TerminalSettings};
 use afield_link::wire::{Descriptor, Inherited};
-use afield_linux::Pid;
+use afield_linux::{Pid, proc};
 use afield_sync::Mutex;
 use rustix::stdio::{dup2_stdin, stdin, stdout};
 use rustix::termios::{self, LocalModes, OptionalActions, Termios};
 
 use crate::terminal::{self, Terminal};
+
+/// The field of `/proc/PID/stat` that has the controlling terminal.
+const TERMINAL_FIELD: usize = 7;
 
 /// The deputy that has taken the terminal, and the modes that it found. An heir inherits this, but not the terminal.
 static TAKEN: Mutex<Option<(Pid, Termios)>> = Mutex::new(None);
@@ -82,6 +86,42 @@ fn settings(saved: &Terminal) -> Option<TerminalSettings> {
     Some(TerminalSettings {
         modes: saved.modes().to_vec(),
         size: [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel],
+        name: path().and_then(|path| path.into_os_string().into_string().ok()),
+        unused_number: highest_number().map_or(0, |number| number.saturating_add(1)),
+    })
+}
+
+/// Returns the path of the controlling terminal.
+fn path() -> Option<PathBuf> {
+    terminal::path_of_terminal(proc::Stat::of("self").ok()?.field(TERMINAL_FIELD)?)
+}
+
+fn highest_number() -> Option<u32> {
+    let entries = std::fs::read_dir("/dev/pts").ok()?.flatten();
+    entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .max()
+}
+
+/// Returns whether a pinentry at home is asking for a passphrase on `terminal`, whose keys are then not the job's. gpg-agent starts it
+/// outside the session, where job control does not apply.
+pub(crate) fn has_passphrase_prompt(terminal: &OwnedFd) -> bool {
+    // The search is too slow for each key.
+    let is_changed = original_modes()
+        .zip(termios::tcgetattr(terminal).ok())
+        .is_some_and(|(original, now)| {
+            let raw = derive(original, Modes::Raw);
+            (now.local_modes, now.input_modes, now.output_modes)
+                != (raw.local_modes, raw.input_modes, raw.output_modes)
+        });
+    let Some(path) = is_changed.then(path).flatten() else {
+        return false;
+    };
+
+    let is_terminal = |(_, link): (_, Vec<u8>)| link == path.as_os_str().as_encoded_bytes();
+    proc::processes().into_iter().flatten().any(|pid| {
+        proc::name(pid).is_ok_and(|name| name.starts_with(b"pinentry"))
+            && proc::links(pid).is_ok_and(|links| links.into_iter().any(is_terminal))
     })
 }
 
@@ -107,11 +147,17 @@ pub(crate) fn original_modes() -> Option<Termios> {
 /// Sets the terminal's modes, if this deputy has taken it and is in the foreground. Threads other than the main one must hold the
 /// channel's lock.
 pub(crate) fn set(wanted: Modes) {
-    let Some((mut modes, terminal)) = original_modes().and_then(|modes| Some((modes, open_in_foreground()?)))
+    let Some((modes, terminal)) = original_modes().and_then(|modes| Some((modes, open_in_foreground()?)))
     else {
         return;
     };
 
+    // This fails only after a hangup, when the modes no longer matter.
+    let _ = termios::tcsetattr(terminal, OptionalActions::Now, &derive(modes, wanted));
+}
+
+/// Turns the original `modes` into those that are `wanted`.
+fn derive(mut modes: Termios, wanted: Modes) -> Termios {
     if wanted != Modes::Original {
         let control = modes.control_modes;
         modes.make_raw();
@@ -120,8 +166,7 @@ pub(crate) fn set(wanted: Modes) {
             .local_modes
             .set(LocalModes::ISIG, wanted == Modes::Interruptible);
     }
-    // This fails only after a hangup, when the modes no longer matter.
-    let _ = termios::tcsetattr(terminal, OptionalActions::Now, &modes);
+    modes
 }
 
 /// Gives the terminal back before the deputy stops. `is_typed` is true for a Ctrl-Z that only the node's terminal has seen.
@@ -131,7 +176,7 @@ pub(crate) fn suspend(is_typed: bool) {
     // The shell waits for the whole group, which may include a script or `time`.
     if is_typed && is_taken() {
         let (own, group) = (Pid::current(), process::group(Pid::NONE));
-        let others = afield_linux::proc::processes()
+        let others = proc::processes()
             .into_iter()
             .flatten()
             .filter(|pid| *pid != own && process::group(*pid) == group);

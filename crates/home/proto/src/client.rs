@@ -462,6 +462,21 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     }
 }
 
+/// Has the agent end contained `jobs`, and the orphans of `project`. Does not wait for that.
+pub fn end_jobs(
+    runtime: &RuntimeDir,
+    jobs: Vec<Pid>,
+    project: Option<&std::ffi::OsStr>,
+) -> Result<(), ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Ok(());
+    };
+    match conversation.ask(&Request::EndJobs(jobs, project.map(Into::into)))? {
+        Answer::Ending => Ok(()),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Asks the agent at the other end of `socket` to exit if it is idle, and waits until it has.
 pub(crate) fn retire(socket: OwnedFd, runtime: &RuntimeDir) -> Result<Retirement, ClientError> {
     let mut conversation = AgentConnection::handshake(socket.into(), runtime.socket())?;

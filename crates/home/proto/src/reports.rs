@@ -39,6 +39,8 @@ pub struct Process {
     pub is_contained: bool,
     /// Set if that job shares its container with its project's other jobs.
     pub container: Option<Container>,
+    /// The directory of the project to which a contained job belongs, whichever container it has.
+    pub started_in: Option<std::ffi::OsString>,
     /// Those processes, if they were asked for and the node has answered.
     pub members: Option<afield_link::contain::JobMembers>,
 }

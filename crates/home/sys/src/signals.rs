@@ -232,6 +232,17 @@ pub fn raise_parent_death_signal() -> io::Result<()> {
     Ok(())
 }
 
+/// Sends `signal` to process `pid` with a negative `si_code`.
+pub fn queue(pid: Pid, signal: i32, code: i32) -> io::Result<()> {
+    let mut info = [0; INFO_BYTES / 4];
+    (info[0], info[2], info[4]) = (signal, code, Pid::current().as_raw());
+    // SAFETY: the kernel only reads `info`, which has the size of its siginfo.
+    match unsafe { libc::syscall(libc::SYS_rt_sigqueueinfo, pid.as_raw(), signal, info.as_ptr()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Makes writes to broken pipes and sockets fail instead of killing the process.
 pub fn ignore_broken_pipes() {
     // SAFETY: `SIG_IGN` installs no handler.

@@ -42,6 +42,8 @@ pub(crate) enum FromRelay {
     /// The relay cannot continue, for this reason.
     Failed(String),
     Flushed(Stop),
+    /// The relay has closed the master of the job's terminal.
+    HungUp,
     /// Answers [`ToRelay::End`] with the heir's pid.
     Ended(Result<Option<Pid>, Errno>),
 }

@@ -1,9 +1,9 @@
-//! Adapts the first request to those of home's services that take a client for a process of their own machine.
+//! Adapts the requests to those of home's services that take a client for a process of their own machine.
 //!
-//! The usual libraries send that request in one piece. Anything else passes unchanged.
+//! The usual libraries send each of those requests in one piece. Anything else passes unchanged.
 //!
 //! # References
-//! X Window System Protocol, "Connection Setup"; Xau(3)
+//! X Window System Protocol, "Connection Setup"; Xau(3); the GnuPG manual, "Agent's Assuan Protocol"
 
 use afield_link::contain::{Containment, NOTIFY_SOCKET};
 use afield_linux::Pid;
@@ -18,6 +18,8 @@ const FAMILY_LOCAL: [u8; 2] = 256_u16.to_be_bytes();
 const NSCD_DESCRIPTORS: [u32; 5] = [11, 12, 13, 18, 21];
 const NSCD_HOSTS: [u32; 3] = [4, 5, 14];
 
+const TERMINAL_OPTION: &str = "OPTION ttyname=";
+
 pub(crate) type Cookie = [u8; 16];
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -26,6 +28,8 @@ pub(crate) enum Service {
     Display { cookie: Option<Cookie>, is_unix: bool },
     /// nscd, which does not know the job's `host` name. glibc does without it if it closes the connection.
     NameCache { host: Vec<u8> },
+    /// gpg-agent, whose pinentry opens the terminal that a client names. At home, the client's `terminal` is called `at_home`.
+    KeyAgent { terminal: String, at_home: String },
 }
 
 impl Service {
@@ -34,7 +38,20 @@ impl Service {
         match self {
             Self::Display { cookie, is_unix } => Some(adapt_setup(request, cookie.as_ref(), *is_unix)),
             Self::NameCache { host } => (!is_beyond_nscd(request, host)).then(|| request.to_vec()),
+            Self::KeyAgent { terminal, at_home } => {
+                let rest = request.strip_prefix(format!("{TERMINAL_OPTION}{terminal}").as_bytes());
+                Some(match rest {
+                    Some(end @ ([] | [b'\n', ..])) => {
+                        [TERMINAL_OPTION.as_bytes(), at_home.as_bytes(), end].concat()
+                    }
+                    _ => request.to_vec(),
+                })
+            }
         }
+    }
+
+    pub fn adapts_only_first_request(&self) -> bool {
+        !matches!(self, Self::KeyAgent { .. })
     }
 }
 
@@ -136,6 +153,10 @@ mod tests {
             },
             Service::NameCache {
                 host: b"job".to_vec(),
+            },
+            Service::KeyAgent {
+                terminal: "/dev/pts/1".to_owned(),
+                at_home: "/dev/pts/7".to_owned(),
             },
         ];
         for service in services.iter().cycle().take(5000) {

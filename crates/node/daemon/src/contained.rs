@@ -103,6 +103,7 @@ pub(crate) fn start(
         channel,
         points.collect(),
         memory_mounts,
+        spawn.containment.as_ref().and_then(|it| it.started_in.clone()),
     )?);
 
     let number = supervisor

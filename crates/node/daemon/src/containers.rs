@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
+use afield_contain::container::HostName;
 use afield_guests::contained::Channel;
 use afield_link::wire::Spawn;
 use afield_sync::Mutex;
@@ -14,12 +15,17 @@ use crate::sandbox::Sandbox;
 /// The channel that carries tickets to a container's init, which ends once it is closed.
 type Tickets = Channel<(), ()>;
 
+struct Container {
+    tickets: Tickets,
+    name: HostName,
+}
+
 /// The containers that jobs can join, by their digests.
 #[derive(Default)]
-pub(crate) struct Containers(Mutex<HashMap<u128, Weak<Tickets>>>);
+pub(crate) struct Containers(Mutex<HashMap<u128, Weak<Container>>>);
 
 /// Keeps a job's container open for other jobs.
-pub(crate) struct Membership(Arc<Tickets>);
+pub(crate) struct Membership(Arc<Container>);
 
 impl Membership {
     /// Returns whether the job was the container's last. If so, no other can join it any more.
@@ -42,23 +48,25 @@ impl Containers {
 
         // The channel has capacity for the tickets of all jobs that can start at once.
         let mut all = self.0.lock();
-        if let Some(tickets) = all.get(&project.digest).and_then(Weak::upgrade) {
-            match tickets.send_with(&(), &theirs) {
+        if let Some(container) = all.get(&project.digest).and_then(Weak::upgrade) {
+            match container.tickets.send_with(&(), &theirs) {
                 // Its init has been killed, and with that its jobs.
                 Err(error) if is_closed(&error) => {}
-                sent => return sent.map(|()| Some((Membership(tickets), ticket))),
+                sent => return sent.map(|()| Some((Membership(container), ticket))),
             }
         }
 
         let (tickets, for_init) = Tickets::pair()?;
         tickets.send_with(&(), &theirs)?;
-        let tickets = Arc::new(tickets);
+        let name = HostName::reserve(project.directory.as_ref())?;
+        let container = Arc::new(Container { tickets, name });
         all.retain(|_, other| other.strong_count() > 0);
-        all.insert(project.digest, Arc::downgrade(&tickets));
+        all.insert(project.digest, Arc::downgrade(&container));
         drop(all);
 
-        sandbox.start_container(project.digest, spawn.pid, containment.has_secrets, for_init)?;
-        Ok(Some((Membership(tickets), ticket)))
+        let name = container.name.to_string();
+        sandbox.start_container(project.digest, name, containment.has_secrets, for_init)?;
+        Ok(Some((Membership(container), ticket)))
     }
 }
 

@@ -4,6 +4,9 @@
 //! within a [`SYNC_PERIOD`]. The spool accepts only as much as fits on the disk.
 //!
 //! A session whose jobs can act without home is listed from its start, since the next agent may come before it has noticed an outage.
+//!
+//! A draining node does not wait for an agent that has died. It takes an agent for dead if a successor has said so, or if the agent has
+//! closed the connection and not come back. One that is merely silent may be on a sleeping laptop, and keeps its grace period.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -18,10 +21,12 @@ use afield_context::threads::start;
 use afield_context::{Context, exits};
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::receipts;
+use afield_guests::quota::Quota;
 use afield_guests::sys::signals;
+use afield_link::contain::TERMINATION_TIME_MAX;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
-use afield_linux::{Pid, pidfd, proc};
+use afield_linux::{Pid, Timer, pidfd, proc};
 use afield_sync::{Mutex, rank};
 use afield_tree::Tree;
 use afield_undelivered::directory::{Claim, Directory};
@@ -48,6 +53,12 @@ const LONG_SILENCE: Duration = Duration::from_secs(6);
 /// How long a session without work waits for home, unless home has put the link to rest. Only its caches are lost, and its agent may
 /// be gone for good.
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// How long a draining node waits for an agent that has closed its connection. A living one reconnects at once.
+const RETURN_TIME_MAX: Timer = Timer::new("drain-return", Duration::from_secs(10), Duration::from_secs(1));
+
+/// A connection that ends after less silence than this has been closed. The link's own timeout is longer.
+const CLOSING_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The number of steps between two listings of the directory: while it has something or the session is new, and otherwise.
 const WATCH_STEPS: u64 = 5;
@@ -128,6 +139,8 @@ struct State {
     doubted: Option<Instant>,
     /// The jobs that have been killed. Their threads stay for as long as they wait for home.
     ended: HashSet<Pid>,
+    /// When jobs have got `SIGTERM`.
+    terminated: HashMap<Pid, Instant>,
     survey: orphans::Survey,
     last_error: Option<io::ErrorKind>,
     /// Since when the session has had neither contact nor anything that home lacks.
@@ -149,6 +162,7 @@ pub struct Keeper {
     acts_alone: bool,
     grace: Duration,
     bytes_max: u64,
+    quota: Quota,
     /// Whether home has yet to be notified of a new file.
     has_news: AtomicBool,
     state: Mutex<State, rank::Keeper>,
@@ -202,6 +216,7 @@ impl Keeper {
             },
             grace: terms.outage.grace.unwrap_or_default(),
             bytes_max: terms.limits.spool_bytes.unwrap_or(BYTES_DEFAULT),
+            quota: terms.quota.clone(),
             has_news: AtomicBool::new(false),
             state: Mutex::default(),
         });
@@ -265,6 +280,28 @@ impl Keeper {
     fn silence(&self) -> Option<Duration> {
         let status = self.context.writer.status()?;
         (status.down.is_some() || status.silent >= SILENCE_MAX).then_some(status.silent)
+    }
+
+    /// Returns whether home has closed the connection, and has had the time to reconnect.
+    fn has_home_left(&self) -> bool {
+        self.context.writer.status().is_some_and(|status| {
+            status.down.is_some_and(|down| {
+                down >= RETURN_TIME_MAX.get() && status.silent.saturating_sub(down) < CLOSING_SILENCE_MAX
+            })
+        })
+    }
+
+    /// Sends `SIGTERM` to those of `jobs` that have not had it, and marks those as ended whose time is over.
+    fn terminate(&self, state: &mut State, jobs: impl IntoIterator<Item = Pid>) {
+        for job in jobs {
+            state.terminated.entry(job).or_insert_with(|| {
+                orphans::terminate_job(&self.context, job);
+                Instant::now()
+            });
+        }
+
+        let overdue = (state.terminated.iter()).filter(|(_, since)| since.elapsed() >= TERMINATION_TIME_MAX);
+        state.ended.extend(overdue.map(|(job, _)| *job));
     }
 
     fn run(&self, requests: &OwnedFd) {
@@ -344,13 +381,18 @@ impl Keeper {
         state.doubted =
             (requests.is_orphan && silence.is_none()).then(|| state.doubted.unwrap_or_else(Instant::now));
         requests.is_orphan &= state.doubted.is_none_or(|since| since.elapsed() >= LONG_SILENCE);
-        state.is_orphan = silence.is_some() && (state.is_orphan || requests.is_orphan);
+        let is_draining = self.quota.is_draining();
+        state.is_orphan = silence.is_some()
+            && (state.is_orphan || requests.is_orphan || is_draining && self.has_home_left());
         if let Some(silence) = silence {
             self.context
                 .receipts
                 .ledger()
                 .note_outage(silence >= LONG_SILENCE || state.is_orphan);
             state.ended.extend(&requests.jobs);
+            let in_the_way = (state.is_orphan && is_draining && self.acts_alone).then(|| self.jobs(state));
+            let in_the_way = in_the_way.into_iter().flatten().map(|job| job.pid);
+            self.terminate(state, in_the_way.chain(requests.terminations.iter().copied()));
             if state.is_orphan && is_due {
                 state
                     .ended
@@ -363,6 +405,7 @@ impl Keeper {
             orphans::kill_jobs(&self.context, &state.ended);
         } else {
             state.ended.clear();
+            state.terminated.clear();
         }
 
         let jobs = silence.map(|_| self.jobs(state)).unwrap_or_default();
@@ -399,6 +442,10 @@ impl Keeper {
             state.contact_ms.unwrap_or(0),
             silence.is_none() || jobs.is_empty() && claim.open_bytes() == 0,
         );
+        let mut projects = silence
+            .map(|_| orphans::projects(&self.context))
+            .unwrap_or_default();
+        projects.retain(|pid, _| jobs.iter().any(|job| job.pid == *pid));
         claim.publish((self.acts_alone || silence.is_some()).then(|| Detached {
             has_contact: silence.is_none(),
             is_idle,
@@ -408,6 +455,7 @@ impl Keeper {
             waits: Vec::from_iter(state.survey.waits.iter().take(LISTED_MAX).cloned()),
             jobs,
             directories: state.directories.clone(),
+            projects: projects.into_iter().collect(),
             ..self.description.clone()
         }))?;
         claim.acknowledge(&requests)?;

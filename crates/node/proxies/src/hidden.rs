@@ -7,7 +7,7 @@ use afield_link::invalidation::FOREVER_SECONDS;
 use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 
-use crate::{Outcome, Proxies, fdinfo};
+use crate::{Outcome, Proxies, fdinfo, terminal_choice};
 
 const HIDDEN_PROC_INODE: u64 = HIDDEN | 1;
 const HIDDEN_ROOTS_INODE: u64 = HIDDEN | 2;
@@ -45,6 +45,9 @@ pub(super) fn directory_entry(unique: u64, inode: u64) -> Vec<u8> {
 pub(super) fn hidden(proxies: &std::sync::Arc<Proxies>, request: &Request<'_>) -> Result<Outcome, Errno> {
     if let Some(number) = fdinfo::number_of(request) {
         return fdinfo::serve(proxies, request, number);
+    }
+    if let Some(reply) = terminal_choice::serve(proxies, request) {
+        return reply.map(Outcome::Reply);
     }
 
     let Request { opcode, header, .. } = request;

@@ -38,6 +38,7 @@ mod stdio;
 pub mod streams;
 mod symbols;
 mod table;
+mod terminal_choice;
 mod terminals;
 mod whole_writes;
 

@@ -1,6 +1,7 @@
 //! The settings of a job with `--contain`.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use afield_linux::Pid;
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,12 @@ pub const MODES_BYTES: usize = 44;
 
 /// The `si_code` with which a deputy marks a signal that was sent to its caller's whole process group. Linux does not use this value.
 pub const SI_GROUP: i32 = 0x81;
+
+/// The `si_code` of a `SIGTERM` that is meant for every process of a job. Only a negative one can be sent to another process.
+pub const SI_MEMBERS: i32 = -0x51;
+
+/// How long processes get between that signal and `SIGKILL`, as with Docker.
+pub const TERMINATION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The job's value of `NOTIFY_SOCKET`, if home has one.
 pub const NOTIFY_SOCKET: &str = "@afield-notify";
@@ -41,6 +48,8 @@ pub struct Containment {
     pub notify_socket: Option<Vec<u8>>,
     /// The job's node and options, for an `afield run` inside it. The node does not interpret this.
     pub description: Vec<u8>,
+    /// The directory of the project in which `afield stop` ends the job, even if it has a container of its own.
+    pub started_in: Option<OsString>,
 }
 
 /// The project whose container a job joins.
@@ -79,4 +88,8 @@ pub struct TerminalSettings {
     pub modes: Vec<u8>,
     /// Rows, columns, width and height.
     pub size: [u16; 4],
+    /// Its path, if that is known.
+    pub name: Option<String>,
+    /// A number above those of all of home's pseudoterminals.
+    pub unused_number: u32,
 }

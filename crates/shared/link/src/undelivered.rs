@@ -1,5 +1,6 @@
 //! Messages about writes that have yet to reach their files, and about jobs that have lost their home.
 
+use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 use afield_linux::Pid;
@@ -78,9 +79,17 @@ pub struct Detached {
     pub waits: Vec<(Pid, String)>,
     /// The options that give it writable directories of the node.
     pub directories: Vec<String>,
+    /// The directory of each contained job's project.
+    #[serde(default)]
+    pub projects: Vec<(Pid, OsString)>,
 }
 
 impl Detached {
+    pub fn jobs_of(&self, project: &OsStr) -> impl Iterator<Item = Pid> {
+        let matches = self.projects.iter().filter(move |(_, other)| other == project);
+        matches.map(|(job, _)| *job)
+    }
+
     /// Returns whether `agent`, whose machine has been up for `uptime`, shows that this session's home has booted since.
     /// A clone of that machine which was running at the last contact does not.
     pub fn precedes_boot_of(&self, agent: &Origin, uptime: Duration, now_ms: u64) -> bool {
@@ -130,6 +139,8 @@ pub enum Action {
     End(String, Pid),
     /// Removes a file that home has saved.
     Remove(String),
+    /// Like `End`, but the job's processes get `SIGTERM` and some time first.
+    Terminate(String, Pid),
 }
 
 /// Part of a [`KeptFile`].

@@ -151,6 +151,7 @@ impl Directory {
                 Action::Remove(name) => remove(&self.file(name, "writes")?)?,
                 Action::Orphan(id) => requests.push((id, self.file(id, "orphan")?)),
                 Action::End(id, job) => requests.push((id, self.file(id, &format!("{job}.end"))?)),
+                Action::Terminate(id, job) => requests.push((id, self.file(id, &format!("{job}.term"))?)),
             }
         }
         for (id, path) in &requests {
@@ -273,6 +274,8 @@ pub struct Requests {
     pub is_orphan: bool,
     /// The jobs to end.
     pub jobs: Vec<Pid>,
+    /// The jobs to end after a `SIGTERM`.
+    pub terminations: Vec<Pid>,
 }
 
 /// The files of one session.
@@ -395,22 +398,27 @@ impl Claim {
     /// Returns what other sessions have asked of this one.
     pub fn requests(&self) -> io::Result<Requests> {
         let prefix = format!("{}.", self.header.session);
-        let ends = names(&self.directory.0, ".end")?;
-        let jobs = ends
-            .iter()
-            .filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
+        let jobs = |suffix| -> io::Result<Vec<Pid>> {
+            let names = names(&self.directory.0, suffix)?;
+            let pids = names
+                .iter()
+                .filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
+            Ok(pids.collect())
+        };
         Ok(Requests {
             is_orphan: self.file("orphan")?.exists(),
-            jobs: jobs.collect(),
+            jobs: jobs(".end")?,
+            terminations: jobs(".term")?,
         })
     }
 
     /// Tells the other session that these [requests](Self::requests) have been carried out.
-    pub fn acknowledge(&self, Requests { is_orphan, jobs }: &Requests) -> io::Result<()> {
-        let mut extensions = jobs
+    pub fn acknowledge(&self, requests: &Requests) -> io::Result<()> {
+        let mut extensions = (requests.jobs)
             .iter()
             .map(|job| format!("{job}.end"))
-            .chain(is_orphan.then(|| "orphan".to_owned()));
+            .chain(requests.terminations.iter().map(|job| format!("{job}.term")))
+            .chain(requests.is_orphan.then(|| "orphan".to_owned()));
         extensions.try_for_each(|extension| remove(&self.file(&extension)?))
     }
 

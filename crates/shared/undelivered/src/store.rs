@@ -2,7 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use afield_link::origin;
 use afield_link::undelivered::{Detached, KeptFile, Target};
+use afield_linux::Pid;
 use afield_linux::atomic_file::{self, Options, TEMPORARY_SUFFIX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -31,6 +32,9 @@ const GRANTS_MAX: usize = 64;
 
 /// The extension of the empty file that marks a file from a restricted node.
 const RESTRICTED: &str = "restricted";
+
+/// The suffix of the files of [`Store::set_projects`].
+const PROJECTS: &str = ".projects";
 
 /// One write in a fetched file.
 #[derive(Debug, Clone)]
@@ -374,6 +378,12 @@ impl Store {
 
     /// Records the sessions on `node` that have outlived an agent of this machine.
     pub fn set_orphans(&self, node: &str, sessions: &[Detached]) -> io::Result<()> {
+        // A session lists its jobs only once it has noticed the outage.
+        if !sessions.iter().any(|session| session.has_contact) {
+            let superseded = self.abandoned_projects(node)?;
+            superseded.iter().try_for_each(|(path, _)| remove(path))?;
+        }
+
         if sessions.is_empty() {
             return remove(&self.own_file(node, "jobs"));
         }
@@ -401,6 +411,50 @@ impl Store {
         all.sort_by(|one, other| one.1.id.cmp(&other.1.id));
         all.dedup_by(|one, other| one.1.id == other.1.id);
         Ok(all)
+    }
+
+    /// Records the projects whose jobs on `node` would outlive this agent, for its session with this `number`.
+    pub fn set_projects(&self, node: &str, number: u64, projects: &[(Pid, OsString)]) -> io::Result<()> {
+        let path = self.own_file(node, &format!("{}-{number}{PROJECTS}", origin::OURS.pid));
+        if projects.is_empty() {
+            return remove(&path);
+        }
+
+        let session = Detached {
+            origin: origin::OURS.clone(),
+            projects: projects.to_vec(),
+            ..Detached::default()
+        };
+        make_directory(&self.folder(node))?;
+        atomic_file::replace(&path, &serde_json::to_vec(&session)?, Options::PLAIN)
+    }
+
+    /// Lists those records of `node` whose agent is gone. A crash of home may have left one empty.
+    fn abandoned_projects(&self, node: &str) -> io::Result<Vec<(PathBuf, Detached)>> {
+        let (folder, mut all) = (self.folder(node), Vec::new());
+        for name in names(&folder, PROJECTS)? {
+            let path = folder.join(name + PROJECTS);
+            let text = existing(fs::read(&path))?.unwrap_or_default();
+            let session = serde_json::from_slice(&text).ok();
+            all.extend(
+                session
+                    .filter(|it| origin::is_gone(it, now_ms()))
+                    .map(|it| (path, it)),
+            );
+        }
+        Ok(all)
+    }
+
+    /// Returns the nodes on which an earlier agent may have left jobs of `project`.
+    pub fn nodes_with_orphans(&self, project: &OsStr) -> io::Result<BTreeSet<String>> {
+        let mut sessions = self.orphans()?;
+        for node in self.nodes()? {
+            let abandoned = self.abandoned_projects(&node)?.into_iter();
+            sessions.extend(abandoned.map(|(_, session)| (node.clone(), session)));
+        }
+
+        sessions.retain(|(_, session)| session.jobs_of(project).next().is_some());
+        Ok(sessions.into_iter().map(|(node, _)| node).collect())
     }
 
     /// Records that the user has yet to be notified of writes from `node`.

@@ -29,8 +29,8 @@ sharing() {
     run rm /dev/shm/file
     stop
 
-    # The next container has other pids and another name, so that no lock file of the first seems to be its own.
-    test "$(run uname -n)" != $host
+    # The next container has other pids, so that a lock file of the first looks stale.
+    run test ! -e /proc/$pid
     equal "$(run sh -c 'ls -A /dev/shm; tail -n +2 /proc/sysvipc/msg')" ''
 }
 
@@ -112,7 +112,7 @@ terminals() {
     await test -s first
     python3 -Sc "$on_terminal" afield run --on $node sh -c 'tty > second; test -c $(cat first) && echo two > /dev/tty' < /dev/null > two
     touch go; wait $job
-    equal "$(cat first second one two | tr -d '\r' | xargs)" '/dev/pts/0 /dev/pts/1 one two'
+    equal "$(sort -u first second | wc -l) $(cat one two | tr -d '\r' | xargs)" '2 one two'
 }
 
 unequal() {

@@ -69,6 +69,21 @@ the_owner_limits_a_drain() {
     ends_with b 125
 }
 
+a_drain_does_not_wait_for_a_dead_agent() {
+    AFIELD_TEST_SHORT_TIMERS=drain-return start_node n1 volumes=yes
+    mkdir volume
+    start a 1 --on n1
+    afield run --on n1 --contain --node-volume volume sh -c 'trap "echo saved > volume/data; exit" TERM; echo up; sleep 1000 & wait' > said &
+    await test -s said
+    kill -KILL $(afield agent status --json | sed -n 's/.*"pid": *\([0-9]*\).*/\1/p')
+    (on_node n1 node drain)
+    ends_with a 125
+
+    on_node n1 node --listen $(sed -n 's/^listening on //p' n1.log) > again.log &
+    await grep -qs '^listening on' again.log
+    equal "$(afield run --on n1 --node-volume volume cat volume/data)" saved
+}
+
 frozen_guests_survive_a_drain() {
     start_node n1
     start a 8 --on n1; start b '32 shared' --on n1; start clock 1 --on home

@@ -1,6 +1,7 @@
 //! Jobs with `--contain`. Tests of other subjects run in this way too, under names that begin with `contained::`.
 
 mod callers;
+mod endings;
 mod failures;
 mod ports;
 mod projects;

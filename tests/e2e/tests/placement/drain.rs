@@ -8,6 +8,7 @@ scenarios! {
 
     a_drain_saves_every_guest;
     the_owner_limits_a_drain;
+    a_drain_does_not_wait_for_a_dead_agent;
     frozen_guests_survive_a_drain;
     a_writing_process_moves_intact;
     freezing_is_invisible_to_the_parent;

@@ -189,6 +189,38 @@ fn a_contained_orphan_ends_or_says_what_it_waits_for() {
     arena.expect_clean();
 }
 
+/// The agent is terminated after the link has gone, as in a shutdown that ends ssh first.
+#[test]
+fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
+    let mut arena = patient_node();
+    let daemon = r#"trap "echo saved > volume/data; exit" TERM; sleep 1000 & echo up; wait"#;
+    let path = format!("set -e; PATH={}:$PATH", arena.bin().display());
+    arena.prepare(&format!(
+        r#"{path}; for project in ours other; do (
+            mkdir -p $project/volume; cd $project
+            printf '%s\n' 'contain = "project"' 'volumes = ["volume"]' > afield.toml; afield init --approve
+            afield run --on node sh -c 'setsid sh -c "$0" > log 2>&1 &' '{daemon}'
+            await test -s log
+        ) done"#
+    ));
+
+    arena.stop_relay();
+    let agent = arena.agent().unwrap().pid;
+    kill_process(Pid::from_raw(agent).unwrap(), Signal::TERM).unwrap();
+    let left = arena.watch().until_none(WAIT_MAX, |process| process.pid == agent);
+    assert!(left.is_empty(), "{left:?}");
+    arena.start_relay(&[]);
+
+    arena.prepare(&format!(
+        r#"{path}; cd ours; afield stop
+        [ "$(afield ps | grep -c orphaned)" = 1 ]
+        [ "$(afield run --on node cat volume/data 2>&1)" = saved ]
+        afield stop | grep 'nothing to stop'
+        cd ../other; afield stop; [ "$(afield ps --json)" = '[]' ]"#
+    ));
+    arena.expect_clean();
+}
+
 #[test]
 fn a_session_without_a_link_ends_unless_it_has_an_exit_status() {
     let mut arena = patient_node();

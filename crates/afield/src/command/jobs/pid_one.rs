@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use afield_home_sys::process;
 use afield_home_sys::signals::{self, Disposition, INFO_BYTES};
+use afield_link::contain::TERMINATION_TIME_MAX;
 use afield_linux::proc::ProcessTree;
 use afield_linux::{Pid, proc};
 use rustix::process::{WaitOptions, setpgid};
@@ -19,8 +20,8 @@ use rustix::process::{WaitOptions, setpgid};
 use crate::failure::{Failure, about};
 use crate::sys;
 
-/// Time that an agent gets to end its sessions.
-const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that an agent gets to end its daemons and sessions.
+const AGENT_EXIT_TIMEOUT: Duration = TERMINATION_TIME_MAX.saturating_add(Duration::from_secs(5));
 
 /// The field of `/proc/PID/stat` that has the terminal's foreground process group.
 const FOREGROUND_FIELD: usize = 8;

@@ -1,53 +1,97 @@
 //! The `afield stop` command.
 //!
-//! It signals the containers' processes at home, which pass the signals on. So it needs no request of its own, and a job ends as after `kill`.
+//! It chooses the jobs and waits for their end. The agents send the signals, because this process may itself be in one of the
+//! containers, where home's pids mean nothing.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 use std::time::{Duration, Instant};
 
-use afield_linux::{Errno, Pid, process};
-use afield_proto::agents;
+use afield_home_sys::signals;
+use afield_link::contain::TERMINATION_TIME_MAX;
+use afield_link::origin;
+use afield_linux::Pid;
+use afield_proto::messages::Recovery;
+use afield_proto::place::NamedNode;
 use afield_proto::reports::Process;
-use afield_proto::runtime::RuntimeDir;
+use afield_proto::{agents, client, print_notice};
+use afield_undelivered::store::Store;
 
+use crate::command::storage::recover;
 use crate::config::Settings;
-use crate::failure::{Failure, about, error_text};
+use crate::failure::{EXIT_INTERNAL, Failure, about};
+use crate::job::nested;
 use crate::output::output;
 use crate::project::{NAME, ProjectFile};
 
-/// How long processes get after `SIGTERM`, as with Docker, and again after `SIGKILL`.
-const GRACE_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Ends all jobs and daemons in the container of `pid`, or else in the containers of the current project.
 pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
     let runtime = settings.runtime();
     let all = agents::processes(&runtime)?;
-    let jobs = match pid {
-        Some(pid) => beside(pid, &all)?,
-        None => of_project(&all)?,
+    let (jobs, project) = match pid {
+        Some(pid) => (beside(pid, &all, settings)?, None),
+        None => {
+            let project = current_project()?;
+            (of_project(&project, &all), Some(project))
+        }
     };
-    if jobs.is_empty() {
-        return output("the project has no container running, so there is nothing to stop\n").map(|()| 0);
+    let project = project.as_deref();
+    let end = || -> Result<(), Failure> {
+        let request = |agent| client::end_jobs(agent, jobs.iter().copied().collect(), project);
+        Ok(agents::all(&runtime).iter().try_for_each(request)?)
+    };
+
+    // The container's end would wait for this process, which must first reach all agents.
+    if nested::is_contained() {
+        signals::set_blocked(signals::blocked() | signals::only(libc::SIGTERM));
+        return end().map(|()| 0);
     }
 
-    // A stopped process would not act on the first.
-    if end(&runtime, &jobs, &[libc::SIGTERM, libc::SIGCONT])? || end(&runtime, &jobs, &[libc::SIGKILL])? {
-        return Ok(0);
+    let (nodes, status) = project.map_or(Ok((Vec::new(), 0)), |it| find_orphans(settings, it))?;
+    if jobs.is_empty() && nodes.is_empty() && status == 0 {
+        return output("the project has no container running, so there is nothing to stop\n").map(|()| 0);
     }
-    Err(Failure::internal(
-        "the container has not ended after SIGKILL: see `afield ps`, and `afield ps --links` for its node",
-    ))
+    end()?;
+
+    // They get as long again after `SIGKILL`.
+    let deadline = Instant::now() + 2 * TERMINATION_TIME_MAX;
+    let in_time = || {
+        std::thread::sleep(POLL_INTERVAL);
+        (Instant::now() < deadline).then_some(()).ok_or_else(|| {
+            Failure::internal(
+                "the container has not ended after SIGKILL: see `afield ps`, and `afield ps --links` for its node",
+            )
+        })
+    };
+    while agents::processes(&runtime)?
+        .iter()
+        .any(|it| jobs.contains(&it.job))
+    {
+        in_time()?;
+    }
+    for (node, project) in nodes.iter().zip(project.into_iter().cycle()) {
+        while has_orphans(settings, node, project)? {
+            in_time()?;
+        }
+    }
+    Ok(status)
 }
 
 /// Returns the jobs in the container of `pid`.
-fn beside(pid: Pid, all: &[Process]) -> Result<HashSet<Pid>, Failure> {
+fn beside(pid: Pid, all: &[Process], settings: &Settings) -> Result<BTreeSet<Pid>, Failure> {
     let is_named = |process: &&Process| process.is_contained && [process.pid, process.job].contains(&pid);
     let named = all.iter().find(is_named).ok_or_else(|| {
-        Failure::internal(format!(
-            "{pid} is not a job that runs in a container: take a pid from the first column of `afield ps`, \
-             or end any other job with `kill`"
-        ))
+        Failure::internal(match recover::orphans(settings).iter().any(|it| it.pid == pid) {
+            true => format!(
+                "job {pid} is from before a restart: run `afield stop` in its project, or `afield recover --end {pid}`"
+            ),
+            false => format!(
+                "{pid} is not a job that runs in a container: take a pid from the first column of `afield ps`, \
+                 or end any other job with `kill`"
+            ),
+        })
     })?;
 
     let shares = |other: &&Process| other.container.is_some() && other.container == named.container;
@@ -59,8 +103,7 @@ fn beside(pid: Pid, all: &[Process]) -> Result<HashSet<Pid>, Failure> {
         .collect())
 }
 
-/// Returns the jobs in the containers that the project of the working directory has on any node.
-fn of_project(all: &[Process]) -> Result<HashSet<Pid>, Failure> {
+fn current_project() -> Result<OsString, Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
     let file = ProjectFile::find(&directory)?.ok_or_else(|| {
         Failure::internal(format!(
@@ -68,43 +111,40 @@ fn of_project(all: &[Process]) -> Result<HashSet<Pid>, Failure> {
             directory.display()
         ))
     })?;
-
-    let is_of_project = |process: &&Process| {
-        process
-            .container
-            .as_ref()
-            .is_some_and(|it| file.root == it.directory)
-    };
-    Ok(all
-        .iter()
-        .filter(is_of_project)
-        .map(|process| process.job)
-        .collect())
+    Ok(file.root.into())
 }
 
-/// Sends `signals` once to each pid of these `jobs`, including those that their daemons get when they end. Returns whether all have
-/// ended in time.
-fn end(runtime: &RuntimeDir, jobs: &HashSet<Pid>, signals: &[i32]) -> Result<bool, Failure> {
-    let (deadline, mut signalled) = (Instant::now() + GRACE_TIME, HashSet::new());
-    while Instant::now() < deadline {
-        let mut left = agents::processes(runtime)?;
-        left.retain(|process| jobs.contains(&process.job));
-        if left.is_empty() {
-            return Ok(true);
-        }
+/// Returns the jobs in the containers that `project` has on any node.
+fn of_project(project: &OsStr, all: &[Process]) -> BTreeSet<Pid> {
+    let belongs = |process: &&Process| process.started_in.as_deref() == Some(project);
+    all.iter().filter(belongs).map(|process| process.job).collect()
+}
 
-        for Process { pid, .. } in left.into_iter().filter(|process| signalled.insert(process.pid)) {
-            match signals.iter().try_for_each(|signal| process::kill(pid, *signal)) {
-                Err(error) if Errno::from(&error) != Errno::ESRCH => {
-                    return Err(Failure::internal(format!(
-                        "cannot signal job {pid}: {}",
-                        error_text(&error)
-                    )));
-                }
-                _ => {}
+/// Connects to the nodes that may have jobs of `project` from before a restart. Returns those that do, and the exit status.
+fn find_orphans(settings: &Settings, project: &OsStr) -> Result<(Vec<NamedNode>, u8), Failure> {
+    let store = Store::new(&settings.store());
+    let names = store.nodes_with_orphans(project);
+
+    let (mut found, mut status) = (Vec::new(), 0);
+    for name in names.map_err(about(store.path().display()))? {
+        let mut ask = || -> Result<(), Failure> {
+            for node in settings.places(std::slice::from_ref(&name))? {
+                found.extend(has_orphans(settings, &node, project)?.then_some(node));
             }
+            Ok(())
+        };
+        if let Err(failure) = ask() {
+            print_notice(format!(
+                "the project may still have a container from before a restart on {name}; run this again when that is reachable: {failure}"
+            ));
+            status = EXIT_INTERNAL;
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(false)
+    Ok((found, status))
+}
+
+fn has_orphans(settings: &Settings, node: &NamedNode, project: &OsStr) -> Result<bool, Failure> {
+    let sessions = recover::ask(settings, node, Recovery::FetchOwn)?.sessions;
+    let mut own = (sessions.iter()).filter(|it| it.is_orphan && it.origin.machine == origin::OURS.machine);
+    Ok(own.any(|session| session.jobs_of(project).next().is_some()))
 }

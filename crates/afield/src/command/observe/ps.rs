@@ -222,6 +222,7 @@ mod tests {
             transfer: None,
             is_contained: false,
             container: None,
+            started_in: None,
             members: None,
         };
         let text = table(std::slice::from_ref(&process), None);

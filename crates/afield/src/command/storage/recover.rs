@@ -115,7 +115,7 @@ fn contact(choice: &Recover, settings: &Settings) -> Result<(), Failure> {
     Ok(())
 }
 
-fn ask(settings: &Settings, node: &NamedNode, request: Recovery) -> Result<Leftovers, Failure> {
+pub fn ask(settings: &Settings, node: &NamedNode, request: Recovery) -> Result<Leftovers, Failure> {
     let failed = |why: String| Failure::internal(format!("node {}: {why}", node.name));
     Agent::of(settings).reach(node, failed)?;
     client::recover(&settings.runtime(), node, request).map_err(|error| failed(error.to_string()))
@@ -187,6 +187,7 @@ pub fn orphans(settings: &Settings) -> Vec<Process> {
             transfer: None,
             is_contained: false,
             container: None,
+            started_in: None,
             members: None,
         }));
     }

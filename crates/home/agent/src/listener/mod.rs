@@ -5,6 +5,7 @@ mod projects;
 mod queries;
 mod retirement;
 mod spread;
+pub(crate) mod stopping;
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -298,6 +299,7 @@ impl Listener {
             }
             Request::Stop { force } => self.answer_stop(socket, force),
             Request::Retire => self.answer_retire(pid, socket),
+            Request::EndJobs(jobs, project) => self.answer_end_jobs(socket, &jobs, project),
         }
     }
 
@@ -570,6 +572,13 @@ impl Listener {
                 ) {
                     Ok(notice) => notice.map_or(Ok(()), |text| tell(ToDeputy::Notice(text)))?,
                     Err(error) => return refuse(format!("cannot read the job's user and groups: {error}")),
+                }
+                if let Some(project) =
+                    (request.spawn.containment.as_ref()).and_then(|it| it.started_in.as_ref())
+                {
+                    session
+                        .outages
+                        .note_project(pid, job.started_in.get_or_init(|| project.clone()));
                 }
                 job.recovery.record_in(journal);
                 job.plan_copies(&request, &self.connections.options.state);

@@ -48,6 +48,10 @@ pub struct Job {
     reports_stops: AtomicBool,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
     pub(crate) lost_with: OnceLock<String>,
+    /// Set if the agent's exit ends the job, which must then fail whatever its processes report. It has the message.
+    pub(crate) cut_short: OnceLock<String>,
+    /// See [`afield_link::contain::Containment::started_in`].
+    pub(crate) started_in: OnceLock<std::ffi::OsString>,
     /// Set if it shares its container with the project's other jobs.
     pub(crate) project: OnceLock<afield_link::contain::Project>,
     /// Set if the job can hold the trees that the user names.
@@ -110,6 +114,8 @@ impl Job {
             executes: AtomicBool::new(false),
             reports_stops: AtomicBool::new(false),
             lost_with: OnceLock::new(),
+            cut_short: OnceLock::new(),
+            started_in: OnceLock::new(),
             project: OnceLock::new(),
             holdings: OnceLock::new(),
             has_returned_trees: AtomicBool::new(false),

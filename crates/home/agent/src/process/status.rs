@@ -229,6 +229,8 @@ pub struct Sent {
     pub nice: i8,
     /// Terminal signals that were forwarded when another deputy of the process group reported them.
     pub early_signals: HashSet<i32>,
+    /// When the guest was last sent `SIGTERM`.
+    pub terminated: Option<std::time::Instant>,
 }
 
 /// The notices that a job has shown. Each method returns whether to show its argument.

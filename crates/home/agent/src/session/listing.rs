@@ -37,6 +37,7 @@ impl Session {
                             self.link.number(),
                         )),
                     }),
+                    started_in: entry.job_record.started_in.get().cloned(),
                     members: None,
                 })
             })

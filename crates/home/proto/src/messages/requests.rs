@@ -137,6 +137,8 @@ pub enum Request {
     PsWithMembers,
     /// Shut down if idle, because the client needs an agent with its own rights. Answered by [`Answer::Retirement`].
     Retire,
+    /// End these contained jobs, and the orphans of this project on the connected nodes. Answered at once by [`Answer::Ending`].
+    EndJobs(Vec<Pid>, Option<std::ffi::OsString>),
 }
 
 /// The outcome of [`Request::Retire`].

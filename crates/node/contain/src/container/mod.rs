@@ -24,6 +24,7 @@
 //! Jobs of one container are not protected from each other: a member can signal any other, as on one machine. It can also kill a job's
 //! init, which ends that job with 125, or stop it, which keeps home's signals other than `SIGKILL` from that job.
 
+mod host_name;
 mod init;
 mod jobs;
 mod resources;
@@ -38,6 +39,7 @@ use rustix::net::Shutdown;
 use rustix::thread::{ThreadNameSpaceType, move_into_link_name_space, move_into_thread_name_spaces};
 use serde::{Deserialize, Serialize};
 
+pub use self::host_name::HostName;
 pub use self::init::start;
 use crate::Step;
 
@@ -46,8 +48,7 @@ use crate::Step;
 pub struct ContainerSettings {
     /// See [`afield_link::contain::Project::digest`].
     pub digest: u128,
-    /// The pid of its first job, from which it takes its host name.
-    pub pid: Pid,
+    pub host_name: String,
     /// The most that each of its file systems in memory may hold.
     pub memory_bytes: Option<u64>,
     /// Whether its `TMPDIR` must stay off the node's disk.

@@ -14,7 +14,7 @@ use afield_linux::proc::mountinfo;
 use super::{ContainerSettings, Welcome};
 use crate::Step;
 use crate::init::mounts::{HIDDEN, STRICT, copy_of, mount_devpts, mount_in_memory, mount_new};
-use crate::init::{names, network};
+use crate::init::network;
 use crate::storage::caches::Cache;
 use crate::storage::{self, random};
 
@@ -35,7 +35,7 @@ impl Resources {
     pub fn create(settings: &ContainerSettings) -> Result<Self, SpawnError> {
         rustix::thread::set_name(c"afield-project").step("naming init")?;
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
-        names::set_host_name(settings.pid).step("sethostname")?;
+        rustix::system::sethostname(settings.host_name.as_bytes()).step("sethostname")?;
         network::configure().step("configuring the container's network")?;
 
         let storage = open_storage(settings).step("opening the directory for temporary files")?;

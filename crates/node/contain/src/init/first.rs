@@ -1,20 +1,17 @@
-//! Creates a job's first process and its terminal.
+//! Creates a job's first process.
 
 use std::io;
 use std::os::fd::OwnedFd;
 
 use afield_guests::contained::Channel;
 use afield_guests::sys::process::place;
-use afield_link::contain::TerminalSettings;
 use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone, process};
-use rustix::fs::{Mode, OFlags};
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
-use rustix::pty::{self, OpenptFlags};
-use rustix::termios::{self, Winsize};
+use rustix::termios;
 
-use crate::{OWN_FAILURE, Program, Settings, Step, sys};
+use crate::{OWN_FAILURE, Program, Settings, Step};
 
 /// A first process that waits just before its `execve`.
 pub(super) struct First {
@@ -124,33 +121,4 @@ fn set_up(
         }
     }
     Ok(listener)
-}
-
-/// Returns the master and the slave of a new controlling terminal.
-pub(super) fn open_terminal(settings: &TerminalSettings) -> io::Result<(OwnedFd, OwnedFd)> {
-    let master = rustix::fs::open(
-        "/dev/pts/ptmx",
-        OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
-    pty::unlockpt(&master)?;
-    let slave = pty::ioctl_tiocgptpeer(
-        &master,
-        OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC,
-    )?;
-
-    let [ws_row, ws_col, ws_xpixel, ws_ypixel] = settings.size;
-    termios::tcsetwinsize(
-        &slave,
-        Winsize {
-            ws_row,
-            ws_col,
-            ws_xpixel,
-            ws_ypixel,
-        },
-    )?;
-    sys::set_terminal_modes(&slave, settings.modes.first_chunk().ok_or(Errno::EINVAL)?)?;
-
-    rustix::process::ioctl_tiocsctty(&slave)?;
-    Ok((master, slave))
 }

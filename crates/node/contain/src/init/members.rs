@@ -9,7 +9,7 @@ use afield_linux::{Pid, proc};
 use crate::sys::kill;
 
 /// The target of `kill` that stands for all other processes.
-const ALL: i32 = -1;
+pub(super) const ALL: i32 = -1;
 /// How often the search for new children is repeated while a job is being stopped.
 const ROUNDS_MAX: usize = 100;
 

@@ -6,6 +6,7 @@ mod calls;
 mod cgroups;
 mod connections;
 mod datagrams;
+mod ending;
 mod first;
 mod first_stop;
 mod leftovers;
@@ -18,6 +19,7 @@ mod processes;
 mod publishing;
 mod servers;
 mod services;
+mod terminal;
 mod watches;
 
 use std::convert::Infallible;
@@ -59,6 +61,8 @@ struct Init {
     mounts: Mounts,
     /// Home's host name.
     home_name: Vec<u8>,
+    /// The path at home of the terminal that the job's is joined to.
+    home_terminal: Option<String>,
     connections: Connections,
     publishing: Publishing,
     datagrams: Datagrams,
@@ -216,10 +220,11 @@ impl MainLoop {
             .containment
             .relayed_terminal
             .as_ref()
-            .map(first::open_terminal)
+            .map(terminal::create)
             .transpose();
-        let (master, slave) = terminal.step("creating the job's terminal")?.unzip();
-        let (first, listener) = First::prepare(settings, hidden, slave.as_ref(), program)?;
+        let terminal = terminal.step("creating the job's terminal")?;
+        let (master, slave) = terminal.as_ref().map(|(master, slave)| (master, slave)).unzip();
+        let (first, listener) = First::prepare(settings, hidden, slave, program)?;
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
 
         let notifications = services::bind_notifications(settings).step("creating NOTIFY_SOCKET")?;
@@ -236,6 +241,7 @@ impl MainLoop {
             listener: Listener(listener),
             mounts,
             home_name,
+            home_terminal: (settings.containment.relayed_terminal.as_ref()).and_then(|it| it.name.clone()),
         });
 
         PausePoint::InitSetup.reach();
@@ -262,7 +268,7 @@ impl MainLoop {
 
         Ok(Self {
             init,
-            processes: Processes::new(first.pid, first.group, slave),
+            processes: Processes::new(first.pid, first.group, terminal),
             first: Some(first),
             notice: notice.flatten(),
             phase: Phase::Running,
@@ -274,7 +280,7 @@ impl MainLoop {
         loop {
             let limit = match self.phase {
                 Phase::Waiting(Some(deadline)) => Some(deadline.saturating_duration_since(Instant::now())),
-                _ => None,
+                _ => self.processes.ending.poll_interval(),
             };
             let files = [init.session.as_fd(), init.relay.as_fd(), children.as_fd()];
             let events = crate::wait(
@@ -298,6 +304,7 @@ impl MainLoop {
             if self.processes.first_stop.take_continuation() {
                 init.report(&FromInit::Continued);
             }
+            self.processes.ending.hang_up_shells()?;
             self.advance()?;
         }
     }
@@ -354,6 +361,7 @@ impl MainLoop {
             FromRelay::Failed(why) => return Err(io::Error::other(format!("its relay has failed: {why}"))),
             FromRelay::Flushed(stop) if self.processes.first_stop.is_active() => self.init.report_stop(stop),
             FromRelay::Flushed(_) => {}
+            FromRelay::HungUp => self.processes.close_terminal(),
             FromRelay::Ended(_) if self.phase == Phase::Finished => {}
             FromRelay::Ended(Ok(heir)) => {
                 // No process waits for an heir's status.

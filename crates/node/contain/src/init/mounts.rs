@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::mount::{self, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
 use super::leftovers::Leftovers;
+use super::terminal::{HomeTerminal, TERMINALS};
 use crate::container::Entry;
 use crate::storage::job::{JobDirectory, visible_copies};
 use crate::{Settings, Step, storage, sys};
@@ -26,7 +27,7 @@ use crate::{Settings, Step, storage, sys};
 pub const MOUNT_POINTS: [&str; 7] = [
     "/proc",
     SHARED_MEMORY,
-    "/dev/pts",
+    TERMINALS,
     "/dev/ptmx",
     "/dev/tty",
     CGROUPS,
@@ -95,8 +96,12 @@ impl Mounts {
         if !settings.has_account {
             super::cgroups::show_own(settings.memory_bytes).step("mounting cgroups")?;
         }
-        let terminal =
-            mount_terminals(settings, shared.map(|it| &it.terminals)).step("mounting terminals")?;
+        let terminals = match shared {
+            Some(shared) => attach(&shared.terminals, TERMINALS.as_ref()),
+            None => mount_devpts(TERMINALS),
+        };
+        if_present(terminals).step("mounting terminals")?;
+        let terminal = HomeTerminal::open(settings).step("opening the terminal")?;
 
         // Under a memory limit, a job needs a tmpfs of its own to tell its files from those of others.
         let limited_storage = mountinfo::parse(&list).find(|mount| {
@@ -124,7 +129,9 @@ impl Mounts {
         let temporary = temporary.transpose().step("opening TMPDIR")?;
         let shown = visible_copies(containment).and_then(|path| Ok(copy_of(&path)?));
 
-        let hidden = hide_sandbox(shown.ok(), settings).step("hiding the sandbox")?;
+        let hidden = hide_sandbox(shown.ok(), terminal.as_ref(), settings).step("hiding the sandbox")?;
+        let terminal = terminal.map(HomeTerminal::mount).transpose();
+        let terminal = terminal.step("mounting /dev/tty")?;
         let path: &str = &temporary_directory(containment, settings.pid);
         let mount_temporary =
             || attach_or_create(shared.map(|it| &it.temporary).or(temporary.as_ref()), path);
@@ -279,26 +286,12 @@ pub fn link_ptmx() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns home's terminal if that has become `/dev/tty`.
-fn mount_terminals(settings: &Settings, shared: Option<&OwnedFd>) -> io::Result<Option<File>> {
-    if_present(match shared {
-        Some(tree) => attach(tree, "/dev/pts".as_ref()),
-        None => mount_devpts("/dev/pts"),
-    })?;
-
-    let Some(path) = settings
-        .terminal
-        .as_ref()
-        .filter(|_| settings.containment.relayed_terminal.is_none())
-    else {
-        return Ok(None);
-    };
-    if_present(mount::mount_bind(path, "/dev/tty"))?;
-    File::open(path).map(Some)
-}
-
 /// Covers the directory through which other jobs' processes and descriptors are reachable, and returns it.
-fn hide_sandbox(kept: Option<OwnedFd>, settings: &Settings) -> io::Result<OwnedFd> {
+fn hide_sandbox(
+    kept: Option<OwnedFd>,
+    terminal: Option<&HomeTerminal>,
+    settings: &Settings,
+) -> io::Result<OwnedFd> {
     let hidden = rustix::fs::open(HIDDEN, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     for name in ["proc", "roots"] {
         mount::unmount(Path::new(HIDDEN).join(name), UnmountFlags::DETACH)?;
@@ -312,13 +305,10 @@ fn hide_sandbox(kept: Option<OwnedFd>, settings: &Settings) -> io::Result<OwnedF
         fs::create_dir(KEPT)?;
         attach(kept, KEPT.as_ref())?;
     }
-
-    // If the link in `/proc/self/fd` leads nowhere, `ttyname` inspects each of home's devices, and Node.js calls that at every start.
-    if settings.containment.relayed_terminal.is_none() {
-        for proxy in &settings.terminal_proxies {
-            std::os::unix::fs::symlink("/dev/tty", proxy)?;
-        }
+    if let Some(terminal) = terminal {
+        terminal.create_entries(settings)?;
     }
+
     make_read_only(&CString::new(HIDDEN)?)?;
     Ok(hidden)
 }

@@ -15,22 +15,18 @@ const SERVER_FAILURE: u8 = 2;
 /// The type `A` and the class `IN`.
 const ADDRESS: [u8; 4] = [0, 1, 0, 1];
 
-/// Derives a container's host name from home's and from the `pid` of its first job.
-pub(crate) fn set_host_name(pid: Pid) -> io::Result<()> {
+/// Derives the host name of a job's own container from home's and from its `pid`.
+pub(super) fn set_host_name(pid: Pid) -> io::Result<()> {
     let home = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let home: String = home
-        .chars()
-        .take_while(|it| it.is_ascii_alphanumeric() || *it == '-')
-        .take(32)
-        .collect();
-
-    let name = format!(
-        "job{pid}-{}.localhost",
-        Some(home.trim_matches('-'))
-            .filter(|it| !it.is_empty())
-            .unwrap_or("home")
-    );
+    let name = format!("job{pid}-{}.localhost", label(&home).unwrap_or("home"));
     Ok(rustix::system::sethostname(name.as_bytes())?)
+}
+
+/// Returns the start of `text` that can be part of a host name.
+pub(crate) fn label(text: &str) -> Option<&str> {
+    let is_allowed = |it: &u8| it.is_ascii_alphanumeric() || *it == b'-';
+    let length = text.bytes().take_while(is_allowed).take(32).count();
+    Some(text[..length].trim_matches('-')).filter(|it| !it.is_empty())
 }
 
 /// Answers a query if it asks for `host`.

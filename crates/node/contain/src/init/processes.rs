@@ -3,6 +3,9 @@
 //! The first process starts in *the job's group*, which stands for the caller's process group at home, and gets the signals for that.
 //! A terminal's signals go to the foreground group. Those for the deputy's pid go to the first process, and to its group too if they
 //! stop, continue or kill it.
+//!
+//! When home's terminal is closed, the deputy gets the `SIGHUP` that the user's shell sends to its jobs, and then the kernel's for the
+//! foreground group. It may get only one of them, so either leads to both.
 
 use std::collections::HashSet;
 use std::io;
@@ -11,10 +14,11 @@ use std::os::fd::OwnedFd;
 use afield_guests::contained::Hold;
 use afield_guests::sys::process::state;
 use afield_guests::sys::signals::{STOPS, bit};
-use afield_link::contain::SI_GROUP;
+use afield_link::contain::{SI_GROUP, SI_MEMBERS};
 use afield_linux::Pid;
 use rustix::process::{WaitOptions, wait};
 
+use super::ending::Ending;
 use super::first_stop::{FirstStop, Release};
 use super::members;
 use super::pauses::Pause;
@@ -28,6 +32,10 @@ pub(super) struct Processes {
     pub status: Option<i32>,
     /// The slave of a relayed terminal.
     pub terminal: Option<OwnedFd>,
+    /// Its master, which keeps it from hanging up before init has noted the foreground group.
+    master: Option<OwnedFd>,
+    last_foreground: Option<Pid>,
+    pub ending: Ending,
     are_gone: bool,
     /// Whether the deputy's pid now stands for all members that have outlasted the first.
     pub are_leftovers: bool,
@@ -47,12 +55,16 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    pub fn new(first: Pid, group: Pid, terminal: Option<OwnedFd>) -> Self {
+    pub fn new(first: Pid, group: Pid, terminal: Option<(OwnedFd, OwnedFd)>) -> Self {
+        let (master, terminal) = terminal.unzip();
         Self {
             first,
             group,
             status: None,
             terminal,
+            master,
+            last_foreground: None,
+            ending: Ending::default(),
             are_gone: false,
             are_leftovers: false,
             withheld: 0,
@@ -127,36 +139,78 @@ impl Processes {
         }
 
         match code {
+            _ if signal == libc::SIGTERM && self.ending.is_terminating() => Ok(()),
+            SI_MEMBERS if signal == libc::SIGTERM => self.terminate(),
             SI_GROUP | libc::SI_KERNEL => {
                 self.delivered |= bit(signal);
-                let foreground = self.foreground(signal).filter(|_| code == libc::SI_KERNEL);
-                kill(-foreground.unwrap_or(self.group).as_raw(), signal)
+                if signal == libc::SIGHUP && self.has_terminal() {
+                    return self.hang_up(code);
+                }
+                let foreground = self.foreground().filter(|_| code == libc::SI_KERNEL);
+                self.ending
+                    .send(-foreground.unwrap_or(self.group).as_raw(), signal)
             }
-            _ if self.are_leftovers => members::signal(signal),
+            _ if self.are_leftovers => self.ending.send(members::ALL, signal),
             _ if controls_job => self.signal_groups(signal),
             _ if self.status.is_some() => Ok(()),
             _ => {
                 self.withheld |= bit(signal);
-                kill(self.first.as_raw(), signal)
+                self.ending.send(self.first.as_raw(), signal)
             }
         }
     }
 
-    /// Returns the group that gets `signal` from the job's terminal. A shell that leads the job passes a hangup on by itself.
-    fn foreground(&self, signal: i32) -> Option<Pid> {
-        let terminal = self
-            .terminal
-            .as_ref()
-            .filter(|_| signal != libc::SIGHUP || self.first != self.group)?;
-        rustix::termios::tcgetpgrp(terminal).ok().map(Pid::from)
+    fn terminate(&mut self) -> io::Result<()> {
+        self.delivered |= bit(libc::SIGTERM);
+        let stopped = self.ending.terminate()?;
+        if let Some(frozen) = &mut self.frozen {
+            // The end of the hold continues them all.
+            frozen.clear();
+            self.is_signalled = true;
+            return Ok(());
+        }
+
+        // Children come first, so that their parents do not see them stopped.
+        let mut members = stopped.iter().rev();
+        members.try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))
+    }
+
+    /// Passes on a `SIGHUP` that the deputy's group, or its terminal's foreground group, has got.
+    fn hang_up(&mut self, code: i32) -> io::Result<()> {
+        let foreground = self.foreground().filter(|group| *group != self.group);
+        let (leads, group) = (self.first == self.group, -self.group.as_raw());
+
+        let is_repeated = self.ending.has_sent(libc::SIGHUP, &[group, self.group.as_raw()]);
+        if code == SI_GROUP || !is_repeated && (leads || foreground.is_none()) {
+            self.ending.send(group, libc::SIGHUP)?;
+        }
+
+        let foreground = foreground.filter(|_| leads || code == libc::SI_KERNEL);
+        match foreground.map(|group| -group.as_raw()) {
+            Some(group) if !self.ending.has_sent(libc::SIGHUP, &[group]) => {
+                self.ending.send(group, libc::SIGHUP)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Hangs up the job's terminal, if the relay has closed its master too.
+    pub fn close_terminal(&mut self) {
+        self.last_foreground = self.foreground();
+        self.master = None;
+    }
+
+    fn foreground(&self) -> Option<Pid> {
+        let current = rustix::termios::tcgetpgrp(self.terminal.as_ref()?);
+        current.ok().map(Pid::from).or(self.last_foreground)
     }
 
     /// Signals the job's group, and the one that the first process may have made for itself.
-    fn signal_groups(&self, signal: i32) -> io::Result<()> {
+    fn signal_groups(&mut self, signal: i32) -> io::Result<()> {
         if self.first != self.group {
-            kill(-self.first.as_raw(), signal)?;
+            self.ending.send(-self.first.as_raw(), signal)?;
         }
-        kill(-self.group.as_raw(), signal)
+        self.ending.send(-self.group.as_raw(), signal)
     }
 
     /// Makes the members follow the relay into a stop, or out of it. Returns a stop that is now to be reported.

@@ -5,10 +5,14 @@ use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 
 use afield_guests::contained::MemberCall;
-use afield_linux::proc;
+use afield_linux::Pid;
+use afield_linux::proc::{self, Stat};
 use rustix::fs::{FileType, OFlags};
 use rustix::net::{self, AddressFamily, SocketType};
 
+use super::ending::TERMINAL_FIELD;
+use super::mounts::HIDDEN;
+use super::terminal::TERMINALS;
 use super::{Init, calls};
 use crate::Settings;
 use crate::messages::{Address, ToRelay};
@@ -23,6 +27,7 @@ pub(super) fn recognize(init: &Init, call: &MemberCall, address: &Address) -> Op
             let host = rustix::system::uname().nodename().to_bytes().to_vec();
             return Some(Service::NameCache { host });
         }
+        Address::Path(path) if path.ends_with(b"/S.gpg-agent") => return key_agent(init, call),
         Address::Path(path) => str::from_utf8(path)
             .ok()?
             .rsplit_once("/.X11-unix/X")?
@@ -39,6 +44,21 @@ pub(super) fn recognize(init: &Init, call: &MemberCall, address: &Address) -> Op
     Some(Service::Display {
         cookie: cookie(init, call, &display),
         is_unix: matches!(address, Address::Path(_)),
+    })
+}
+
+/// Only the job's own terminal has a counterpart at home. For another, such as a pane of tmux, home gets a name that leads nowhere.
+fn key_agent(init: &Init, call: &MemberCall) -> Option<Service> {
+    let controlling = |pid: Pid| {
+        let device: i32 = Stat::of(pid).ok()?.field(TERMINAL_FIELD)?;
+        (device != 0).then(|| rustix::fs::minor((device as u32).into()))
+    };
+
+    let number = controlling(call.pid)?;
+    let at_home = (init.home_terminal.clone()).filter(|_| controlling(Pid::current()) == Some(number));
+    Some(Service::KeyAgent {
+        terminal: format!("{TERMINALS}/{number}"),
+        at_home: at_home.unwrap_or_else(|| format!("{HIDDEN}{TERMINALS}/{number}")),
     })
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Pump {
     kind: SocketType,
     /// A UNIX socket may block, and its messages may carry descriptors. Others need no intercepted call.
     is_unix: bool,
-    /// Set until the job has sent its first request.
+    /// Set while the job's requests are to be adapted.
     service: Option<Service>,
     /// The side whose connection has failed.
     failed: Option<usize>,
@@ -92,13 +92,15 @@ impl Pump {
             Ok(0) => self.close(source),
             Ok(count) => match self
                 .service
-                .take_if(|_| source == JOB)
+                .as_ref()
+                .filter(|_| source == JOB)
                 .map(|it| it.adapt(&flow.buffer[..count]))
             {
                 None => flow.unsent = 0..count,
                 Some(Some(request)) => {
                     flow.unsent = 0..request.len();
                     flow.buffer.splice(..count, request);
+                    self.service.take_if(|it| it.adapts_only_first_request());
                 }
                 Some(None) => self.flows.iter_mut().for_each(|flow| flow.is_open = false),
             },

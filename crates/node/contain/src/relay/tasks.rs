@@ -34,7 +34,7 @@ pub(super) trait Task: Send + 'static {
 type Slot = Arc<Mutex<Option<Box<dyn Task>>, rank::RelayTask>>;
 
 pub(super) struct Tasks {
-    init: Init,
+    pub init: Init,
     slots: Mutex<Vec<Slot>>,
     /// A task's thread holds this for reading whenever it holds any other lock.
     running: RwLock<(), rank::RelayRunning>,

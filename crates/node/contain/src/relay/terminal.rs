@@ -14,6 +14,7 @@ use rustix::termios::{tcgetwinsize, tcsetwinsize};
 
 use super::keys::Keys;
 use super::tasks::{Task, Tasks};
+use crate::messages::FromRelay;
 
 /// More than a terminal can hold.
 const OUTPUT_BYTES_MAX: usize = 128 << 10;
@@ -147,17 +148,18 @@ impl Task for Output {
         ]
     }
 
-    fn step(&mut self, events: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
+    fn step(&mut self, events: &[PollFlags], tasks: &Arc<Tasks>) -> io::Result<bool> {
         self.0.copy_output()?;
 
-        // Replacing the master closes it, which hangs up the job's terminal. Once no member has that open, home's must be closed too:
-        // programs such as sshd wait for that.
+        // Replacing the master closes it, and init then hangs up the job's terminal. Once no member has that open, home's must be closed
+        // too: programs such as sshd wait for that.
         let is_open = events[1].is_empty() && !events[0].contains(PollFlags::HUP);
         if !is_open {
             let (_order, empty) = (self.0.output.lock(), OwnedFd::from(io::pipe()?.0));
             for file in [&self.0.master, &self.0.input, &self.0.home] {
                 place(&empty, file.as_raw_fd())?;
             }
+            tasks.init.send(&FromRelay::HungUp)?;
         }
         Ok(is_open)
     }

@@ -4,12 +4,15 @@
 //! end, so such a job stays, and is only described.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsString;
 
 use afield_abi::syscalls;
 use afield_context::Context;
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::outage;
 use afield_fuse_server::outage::Subject;
+use afield_guests::contained::ToInit;
+use afield_link::contain::SI_MEMBERS;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, CurrentCall, Stat, Status, call_now};
@@ -172,6 +175,36 @@ fn program_threads(context: &Context) -> BTreeMap<Pid, Vec<Thread>> {
         }
     }
     jobs
+}
+
+/// Returns the project of each contained job.
+pub fn projects(context: &Context) -> BTreeMap<Pid, OsString> {
+    let of_relay = |pid| {
+        let job = context.guests.lock().process(pid)?.deferral.0;
+        Some((job, context.guests.job(pid)?.started_in.clone()?))
+    };
+    let pids = context.guests.lock().pids();
+    pids.into_iter().filter_map(of_relay).collect()
+}
+
+/// Sends `SIGTERM` to all processes of `job`.
+pub fn terminate_job(context: &Context, job: Pid) {
+    let (signal, code) = (libc::SIGTERM, SI_MEMBERS);
+    let pids = context.guests.lock().pids();
+    for pid in pids {
+        let contained = context.guests.job(pid);
+        let register = context.guests.lock();
+        let Some(guest) = register.process(pid).filter(|guest| guest.deferral.0 == job) else {
+            continue;
+        };
+
+        if let Some(contained) = contained {
+            drop(register);
+            contained.tell(&ToInit::Signal { signal, code });
+        } else if let Err(error) = afield_guests::sys::signals::kill(guest.leader, signal) {
+            debug!("terminating {}: {error}", guest.leader);
+        }
+    }
 }
 
 pub fn kill_jobs(context: &Context, jobs: &HashSet<Pid>) {

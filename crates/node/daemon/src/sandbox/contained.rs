@@ -165,6 +165,14 @@ impl FirstProcess {
             .into_bytes(),
         );
 
+        // A tmux client passes its terminal to the server, so neither can be at home. With one socket, each would replace the other's.
+        let of_tmux = [&b"TMUX="[..], b"TMUX_PANE=", b"TMUX_TMPDIR="];
+        (spawn.environment).retain(|variable| !of_tmux.iter().any(|name| variable.starts_with(name)));
+        let sockets = afield_contain::temporary_directory(containment, spawn.pid);
+        spawn
+            .environment
+            .push(format!("TMUX_TMPDIR={sockets}").into_bytes());
+
         let notify = |name: &str| format!("NOTIFY_SOCKET={name}").into_bytes();
         let given = notify(NOTIFY_SOCKET);
         for variable in spawn

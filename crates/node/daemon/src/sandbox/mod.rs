@@ -353,17 +353,17 @@ impl Sandbox {
         }
     }
 
-    /// Asks init to create a container for a project's job `pid`, which serves the jobs that arrive on `tickets`.
+    /// Asks init to create a project's container, which serves the jobs that arrive on `tickets`.
     pub fn start_container(
         &self,
         digest: u128,
-        pid: Pid,
+        host_name: String,
         has_secrets: bool,
         tickets: OwnedFd,
     ) -> io::Result<()> {
         let settings = ContainerSettings {
             digest,
-            pid,
+            host_name,
             memory_bytes: self.contained.as_ref().and_then(|terms| terms.memory_bytes),
             has_secrets,
         };

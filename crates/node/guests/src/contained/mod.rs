@@ -8,6 +8,7 @@ mod channel;
 mod members;
 pub mod translator;
 
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,13 @@ use serde::{Deserialize, Serialize};
 pub use channel::Channel;
 pub use members::Member;
 pub(crate) use members::Members;
+
+/// A directory among the proxy files. Its entry of the same name is a link to one of the two names below, depending on who follows it.
+pub const TERMINAL_CHOICE: &str = "tty";
+/// For a process in the session of the job's init, which stands for the caller's session at home.
+pub const HOME_TERMINAL: &str = "home";
+/// For any other, whose controlling terminal the node's kernel knows.
+pub const NODE_TERMINAL: &str = "node";
 
 /// A message from the session to a job's init.
 #[derive(Debug, Serialize, Deserialize)]
@@ -135,6 +143,8 @@ pub struct Job {
     pub memory_mounts: Vec<(MountScope, OwnedFd)>,
     /// The number of [`ToInit::Hold`] messages that init has yet to confirm.
     holds: AtomicUsize,
+    /// See [`afield_link::contain::Containment::started_in`].
+    pub started_in: Option<OsString>,
 }
 
 impl Job {
@@ -143,6 +153,7 @@ impl Job {
         channel: Channel<ToInit, FromInit>,
         mounts: Vec<(PathBuf, bool)>,
         memory_mounts: Vec<(MountScope, OwnedFd)>,
+        started_in: Option<OsString>,
     ) -> io::Result<Self> {
         Ok(Self {
             init,
@@ -154,6 +165,7 @@ impl Job {
             mounts,
             memory_mounts,
             holds: AtomicUsize::new(0),
+            started_in,
         })
     }
 

@@ -51,7 +51,8 @@ fn command(shell: OsString) -> io::Result<Vec<OsString>> {
                 shell,
             ],
             b"fish" => {
-                let mut source = OsString::from("source ");
+                // fish 3 sources only regular files by name.
+                let mut source = OsString::from("source <");
                 source.push(pass(include_str!("startup.fish"))?);
                 vec![shell, "-C".into(), source]
             }

@@ -1,6 +1,7 @@
 //! Passes signals and readiness events from deputies to their guests.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use afield_jobs::THAWING_SIGNALS;
 use afield_life::home::MessageKind;
@@ -26,6 +27,9 @@ impl Calls {
                     deputy.copies().inspect(|copies| copies.interrupt());
                     deputy.status.lock().mobility.swap.is_interrupted = true;
                     self.guests.events().emit(Event::Interrupted(deputy.pid))?;
+                }
+                if signal == libc::SIGTERM {
+                    deputy.status.lock().sent.terminated = Some(Instant::now());
                 }
                 match signal {
                     libc::SIGCONT => MessageKind::Continue,

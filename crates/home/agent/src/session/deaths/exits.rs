@@ -316,10 +316,12 @@ pub(super) fn dismiss(
 
     deputy.open_exit_gate();
 
-    if let Some(node) = deputy.job_record.lost_with.get()
-        && (deputy.pid, status) == (deputy.job, 0)
+    let job = &deputy.job_record;
+    let lost = job.lost_with.get().filter(|_| status == 0);
+    let lost = lost.map(|node| afield_proto::text::lost_workers(&format!("node {node}")));
+    if let Some(text) = lost.or_else(|| job.cut_short.get().cloned())
+        && deputy.pid == deputy.job
     {
-        let text = afield_proto::text::lost_workers(&format!("node {node}"));
         let status = libc::W_EXITCODE(afield_home_sys::process::EXIT_OWN_FAILURE.into(), 0);
         channels.tell(deputy, &ToDeputy::Notice(text))?;
         return channels.tell(deputy, &ToDeputy::Exit { status });

@@ -52,6 +52,11 @@ impl Deaths {
         debug_assert!(self.guests.is_over(), "deputies can still join");
         debug_assert!(self.drains().count() == 0, "the files must be closed first");
 
+        // The node may not have heard of the end, and then keeps the jobs.
+        if self.guests.deputies().count() == 0 {
+            self.outages.forget_projects();
+        }
+
         for deputy in self.guests.all_deputies() {
             self.guests.streams().discard(deputy.pid);
         }

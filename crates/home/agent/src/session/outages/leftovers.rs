@@ -3,6 +3,7 @@
 //! The writes and jobs of another machine with the same key are left alone, unless the user asks for them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,6 +57,8 @@ pub(crate) struct Fetcher {
     is_queued: AtomicBool,
     /// Why the node still has writes for this machine. The next job says so.
     delay: Mutex<Option<String>>,
+    /// The projects that the store lists for this session, each with its first job.
+    projects: Mutex<Vec<(Pid, OsString)>>,
 }
 
 impl Outages {
@@ -107,6 +110,55 @@ impl Outages {
             }
         }
         self.fetch(request != Recovery::FetchOwn)
+    }
+
+    /// Returns whether the session's jobs would continue after a restart of home.
+    pub(crate) fn can_have_orphans(&self) -> bool {
+        let resources = self.export.resources();
+        self.link.writer().status().is_some()
+            && (resources.network || !resources.writable_directories().is_empty())
+    }
+
+    /// Lets `afield stop` find the node of a project's `job` after a restart.
+    pub(crate) fn note_project(&self, job: Pid, project: &OsStr) {
+        if !self.can_have_orphans() {
+            return;
+        }
+
+        let mut projects = self.fetcher.projects.lock();
+        if projects.iter().all(|(_, other)| other != project) {
+            projects.push((job, project.to_owned()));
+            self.record_projects(&projects);
+        }
+    }
+
+    /// Call when the session has ended without jobs.
+    pub(crate) fn forget_projects(&self) {
+        if !std::mem::take(&mut *self.fetcher.projects.lock()).is_empty() {
+            self.record_projects(&[]);
+        }
+    }
+
+    fn record_projects(&self, projects: &[(Pid, OsString)]) {
+        if let Some(store) = self.fetcher.store.get()
+            && let Err(error) = store.set_projects(self.link.name(), self.link.number(), projects)
+        {
+            warn!("{}", failed_in(store)(error));
+        }
+    }
+
+    /// Has the node terminate the jobs that earlier agents of this machine have left in `project`.
+    pub(crate) fn terminate_orphans(&self, project: &OsStr) -> Result<(), FetchError> {
+        let mut actions = Vec::new();
+        for session in self.fetcher.detached.lock().iter().filter(|it| is_own_orphan(it)) {
+            let jobs = session.jobs_of(project);
+            actions.extend(jobs.map(|job| Action::Terminate(session.id.clone(), job)));
+        }
+
+        if !actions.is_empty() {
+            self.act(actions)?;
+        }
+        Ok(())
     }
 
     /// Returns what the user must know before a job starts in this session.
@@ -188,9 +240,10 @@ impl Outages {
         all.files.truncate(LISTED_MAX);
         all.sessions.truncate(LISTED_MAX);
         all.sessions.retain(|it| it.origin != *origin::OURS);
-        all.sessions
-            .iter_mut()
-            .for_each(|it| it.jobs.truncate(LISTED_MAX));
+        for session in &mut all.sessions {
+            session.jobs.truncate(LISTED_MAX);
+            session.projects.truncate(LISTED_MAX);
+        }
         Ok(all)
     }
 

@@ -1,0 +1,167 @@
+//! Ends jobs as a shutdown does: for `afield stop`, and before the agent exits.
+//!
+//! The signals go through the deputies, so that a job that is frozen, stopped or without contact reacts as it does to `kill`.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::signals;
+use afield_link::contain::{SI_MEMBERS, TERMINATION_TIME_MAX};
+use afield_linux::{Errno, Pid, process};
+use afield_proto::channel::ChannelError;
+use afield_proto::messages::Answer;
+
+use super::{Listener, reply};
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Session, SessionError};
+use crate::threads::small_thread;
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A shutdown signals the agent, the deputies and ssh in any order. All of them have their signals after this time.
+const SETTLING_TIME: Duration = Duration::from_millis(100);
+
+impl Listener {
+    /// The client may be a process of one of the jobs, so nothing depends on it after the answer.
+    pub(super) fn answer_end_jobs(
+        &self,
+        socket: UnixStream,
+        jobs: &[Pid],
+        project: Option<OsString>,
+    ) -> Result<(), ChannelError> {
+        let sessions = &self.connections.sessions;
+        let named = sessions
+            .deputies()
+            .into_iter()
+            .filter(|it| jobs.contains(&it.job));
+        let records = Vec::from_iter(named.map(|deputy| Arc::clone(&deputy.job_record)));
+        reply(&socket, Answer::Ending)?;
+        drop(socket);
+
+        if let Some(project) = project {
+            sessions
+                .all()
+                .into_iter()
+                .for_each(|it| terminate_orphans(it, project.clone()));
+        }
+
+        // A job's daemons get a new deputy when its first process ends.
+        for send in [terminate, |pid| process::kill(pid, libc::SIGKILL)] {
+            let (began, mut signalled) = (Instant::now(), HashSet::new());
+            while began.elapsed() < TERMINATION_TIME_MAX {
+                let mut left = sessions.deputies();
+                left.retain(|deputy| records.iter().any(|job| Arc::ptr_eq(job, &deputy.job_record)));
+                if left.is_empty() {
+                    return Ok(());
+                }
+
+                for deputy in left.iter().filter(|it| !it.is_dead() && signalled.insert(it.pid)) {
+                    log_failure(deputy.pid, send(deputy.pid));
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Uses a thread, since the node may not answer.
+fn terminate_orphans(session: Arc<Session>, project: OsString) {
+    let ask = move || {
+        if let Err(error) = session.outages.terminate_orphans(&project) {
+            tracing::warn!("ending orphans on {}: {error}", session.link.name());
+        }
+    };
+    if let Err(error) = small_thread("orphans").spawn(ask) {
+        tracing::warn!("ending orphans: {error}");
+    }
+}
+
+/// Sends `SIGTERM` to all processes for which a deputy stands. A stopped one would not act on it.
+fn terminate(deputy: Pid) -> io::Result<()> {
+    signals::queue(deputy, libc::SIGTERM, SI_MEMBERS)?;
+    process::kill(deputy, libc::SIGCONT)
+}
+
+fn log_failure(deputy: Pid, sent: io::Result<()>) {
+    if let Err(error) = sent
+        && Errno::from(&error) != Errno::ESRCH
+    {
+        tracing::warn!("cannot signal {deputy}: {error}");
+    }
+}
+
+/// The time before the agent's exit in which daemons can save their data and remove their locks.
+///
+/// Any process of a contained job may be a daemon. A plain job's are those that have left its session or outlasted its first process.
+pub(crate) struct Shutdown {
+    began: Instant,
+    awaited: HashSet<Pid>,
+}
+
+impl Shutdown {
+    pub fn begin() -> Self {
+        Self {
+            began: Instant::now(),
+            awaited: HashSet::new(),
+        }
+    }
+
+    /// Signals the daemons that are new. Returns whether to go on waiting.
+    pub fn advance(&mut self, sessions: &[Arc<Session>]) -> bool {
+        let mut waits = false;
+        for session in sessions.iter().filter(|it| !it.guests.is_over()) {
+            // Jobs that can continue without home do so if the link is down. A new connection would bring them their end.
+            let is_down = session
+                .link
+                .writer()
+                .status()
+                .is_some_and(|link| link.down.is_some());
+            if session.outages.contact().is_lost() || is_down && session.outages.can_have_orphans() {
+                session.guests.ending().end(&SessionError::Stopped);
+                continue;
+            }
+
+            for deputy in session.guests.all_deputies() {
+                waits |= self.began.elapsed() < SETTLING_TIME || self.awaits(session, &deputy);
+            }
+        }
+        waits && self.began.elapsed() < TERMINATION_TIME_MAX
+    }
+
+    fn awaits(&mut self, session: &Session, deputy: &DeputyEntry) -> bool {
+        if self.awaited.contains(&deputy.pid) {
+            return true;
+        }
+        if deputy.is_dead() || deputy.phase().is_ending() || !deputy.phase().has_started() {
+            return false;
+        }
+
+        let terminated = deputy.status.lock().sent.terminated;
+        let has_signal = terminated.is_some_and(|time| time.elapsed() < TERMINATION_TIME_MAX);
+        let is_due =
+            session.export.view().resources.is_contained || !has_signal && is_daemon(session, deputy);
+        if !is_due && !has_signal {
+            return false;
+        }
+
+        if !has_signal {
+            let explain = || session.outages.gone(&SessionError::Stopped.to_string());
+            deputy.job_record.cut_short.get_or_init(explain);
+        }
+        if is_due {
+            log_failure(deputy.pid, terminate(deputy.pid));
+        }
+        self.awaited.insert(deputy.pid)
+    }
+}
+
+fn is_daemon(session: &Session, deputy: &DeputyEntry) -> bool {
+    let leader = |pid: Pid| rustix::process::getsid(pid.to_rustix()).ok();
+    let has_first = session.guests.deputy(deputy.job).is_some();
+    !has_first || leader(deputy.pid) != leader(deputy.job)
+}

@@ -1,0 +1,115 @@
+//! Ends a job's members as a shutdown does, and keeps them from getting a request to end twice.
+//!
+//! One deputy stands for many processes, so the signals that each of them would get once can all arrive at one. Many programs take a
+//! second one for the order to skip their cleanup, as bash does with its history.
+
+use std::collections::HashMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use afield_guests::sys::signals::bit;
+use afield_link::contain::TERMINATION_TIME_MAX;
+use afield_linux::Pid;
+use afield_linux::proc::{Stat, Status};
+
+use super::members::{self, ALL};
+use crate::sys::kill;
+
+/// How often init checks whether only shells are left.
+const SHELL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time that shells get before `SIGKILL` if other members stay.
+const SHELL_TIME: Duration = Duration::from_secs(2);
+
+/// Fields of `/proc/PID/stat`.
+const GROUP_FIELD: usize = 5;
+pub(super) const TERMINAL_FIELD: usize = 7;
+
+#[derive(Default)]
+pub(super) struct Ending {
+    /// The recent `SIGTERM`s and `SIGHUP`s, by signal and the target of `kill`.
+    sent: HashMap<(i32, i32), Instant>,
+    /// The start of the latest termination.
+    began: Option<Instant>,
+    /// The interactive shells that it has yet to hang up. They ignore `SIGTERM`, and would pass an earlier `SIGHUP` on to their jobs.
+    shells: Vec<Pid>,
+}
+
+impl Ending {
+    /// Sends a signal to a process, a group or [`ALL`] members.
+    pub fn send(&mut self, target: i32, signal: i32) -> io::Result<()> {
+        if [libc::SIGTERM, libc::SIGHUP].contains(&signal) {
+            self.sent.retain(|_, time| time.elapsed() < TERMINATION_TIME_MAX);
+            self.sent.insert((signal, target), Instant::now());
+        }
+        match target {
+            ALL => members::signal(signal),
+            _ => kill(target, signal),
+        }
+    }
+
+    /// Returns whether `signal` has recently been sent to one of `targets`.
+    pub fn has_sent(&self, signal: i32, targets: &[i32]) -> bool {
+        let mut times = targets
+            .iter()
+            .filter_map(|target| self.sent.get(&(signal, *target)));
+        times.any(|time| time.elapsed() < TERMINATION_TIME_MAX)
+    }
+
+    pub fn is_terminating(&self) -> bool {
+        self.began
+            .is_some_and(|time| time.elapsed() < TERMINATION_TIME_MAX)
+    }
+
+    /// Sends `SIGTERM` to each member that has not just had it. They are stopped first, so that no new child is missed, and none that a
+    /// handler starts is hit. Returns them, for the caller to continue.
+    pub fn terminate(&mut self) -> io::Result<Vec<Pid>> {
+        members::signal(libc::SIGSTOP)?;
+        let all = members::list()?;
+        self.began = Some(Instant::now());
+        self.shells = all
+            .iter()
+            .copied()
+            .filter(|pid| is_shell(*pid) == Some(true))
+            .collect();
+
+        for pid in &all {
+            let group = Stat::of(pid).ok().and_then(|stat| stat.field(GROUP_FIELD));
+            let group = group.map_or(ALL, |group: i32| -group);
+            if !self.has_sent(libc::SIGTERM, &[pid.as_raw(), group, ALL]) {
+                kill(pid.as_raw(), libc::SIGTERM)?;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns when [`hang_up_shells`](Self::hang_up_shells) is due.
+    pub fn poll_interval(&self) -> Option<Duration> {
+        (!self.shells.is_empty()).then_some(SHELL_INTERVAL)
+    }
+
+    /// Sends `SIGHUP` to the shells of a terminated job, once the other members have ended.
+    pub fn hang_up_shells(&mut self) -> io::Result<()> {
+        let Some(began) = self.began.filter(|_| !self.shells.is_empty()) else {
+            return Ok(());
+        };
+
+        let mut living = members::list()?;
+        living.retain(|pid| Stat::of(pid).is_ok_and(|stat| !stat.is_in("ZX")));
+        self.shells.retain(|pid| living.contains(pid));
+        if living.len() > self.shells.len() && began.elapsed() + SHELL_TIME < TERMINATION_TIME_MAX {
+            return Ok(());
+        }
+
+        let shells = std::mem::take(&mut self.shells);
+        shells
+            .iter()
+            .try_for_each(|pid| self.send(pid.as_raw(), libc::SIGHUP))
+    }
+}
+
+/// Recognizes a shell with job control: it has a terminal and a group of its own, and cannot be stopped from the keyboard.
+fn is_shell(pid: Pid) -> Option<bool> {
+    let (stat, ignored) = (Stat::of(pid).ok()?, Status::of(pid).ok()?.mask("SigIgn")?);
+    let has_job_control = ignored & bit(libc::SIGTSTP) != 0;
+    Some(has_job_control && stat.field::<i32>(TERMINAL_FIELD)? != 0 && stat.field(GROUP_FIELD) == Some(pid))
+}

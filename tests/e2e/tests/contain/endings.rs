@@ -1,0 +1,38 @@
+//! How the processes of a container end, and which terminals they get.
+
+use afield_e2e::{Arena, Mode, modes, require, script};
+
+/// Runs a function of `endings.sh`.
+fn scenario(mode: Mode, function: &str) {
+    require(&["python3"]);
+    let mut arena = Arena::with_node(mode);
+    arena.write("terminals.py", script!("contain/terminals.py"));
+
+    let node = arena.node_pid().map_or("embedded", |_| "node");
+    let functions = [
+        script!("contain/scenarios.sh"),
+        script!("contain/projects.sh"),
+        script!("contain/endings.sh"),
+    ];
+    arena.output(&format!(
+        "set -eu; node={node}; {}\n{function}",
+        functions.join("\n")
+    ));
+    arena.expect_clean();
+}
+
+modes! {
+    stop_terminates_every_process: |mode| scenario(mode, "stop_reaches_every_process");
+    stop_works_inside_a_container: |mode| scenario(mode, "stop_from_inside");
+    daemons_end_before_a_stopped_agent: |mode| scenario(mode, "a_forced_stop");
+    daemons_end_before_the_agent_at_a_shutdown: |mode| scenario(mode, "a_shutdown");
+    a_closed_terminal_ends_the_foreground_job: |mode| scenario(mode, "a_closed_terminal");
+    a_project_keeps_its_host_name: |mode| scenario(mode, "host_names");
+    each_session_has_its_own_controlling_terminal: |mode| scenario(mode, "controlling_terminals");
+    no_name_leads_home_to_another_terminal: |mode| scenario(mode, "terminal_names");
+    pinentry_at_home_gets_the_keys: |mode| scenario(mode, "a_passphrase");
+    tmux_runs_on_both_sides: |mode| {
+        require(&["tmux"]);
+        scenario(mode, "two_tmux_servers");
+    };
+}
