@@ -50,11 +50,16 @@ impl Keyboard {
         Some(Self { terminal, original })
     }
 
+    /// Returns whether the keys and the modes belong to another program for now.
+    pub fn is_lent(&self) -> bool {
+        relayed_terminal::has_passphrase_prompt(&self.terminal)
+    }
+
     /// Waits for keys. Fails with `EIO` in the background.
     pub fn read(&self, worker: &mut Worker<'_>, keys: &mut [u8]) -> Result<usize, Errno> {
         *UNANSWERED.lock() = None;
         while !worker.cancelled() {
-            if relayed_terminal::has_passphrase_prompt(&self.terminal) {
+            if self.is_lent() {
                 std::thread::sleep(PROMPT_INTERVAL);
                 continue;
             }

@@ -195,14 +195,15 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
     let mut arena = patient_node();
     let daemon = r#"trap "echo saved > volume/data; exit" TERM; sleep 1000 & echo up; wait"#;
     let path = format!("set -e; PATH={}:$PATH", arena.bin().display());
-    arena.prepare(&format!(
+    let mut jobs = arena.start(&arena.bash(&format!(
         r#"{path}; for project in ours other; do (
             mkdir -p $project/volume; cd $project
             printf '%s\n' 'contain = "project"' 'volumes = ["volume"]' > afield.toml; afield init --approve
             afield run --on node sh -c 'setsid sh -c "$0" > log 2>&1 &' '{daemon}'
             await test -s log
-        ) done"#
-    ));
+        ) done; echo ready"#
+    )));
+    jobs.until_output("ready");
 
     arena.stop_relay();
     let agent = arena.agent().unwrap().pid;
@@ -218,6 +219,7 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
         afield stop | grep 'nothing to stop'
         cd ../other; afield stop; [ "$(afield ps --json)" = '[]' ]"#
     ));
+    jobs.wait().expect_exit(0);
     arena.expect_clean();
 }
 

@@ -100,6 +100,8 @@ fn log_failure(deputy: Pid, sent: io::Result<()>) {
 /// Any process of a contained job may be a daemon. A plain job's are those that have left its session or outlasted its first process.
 pub(crate) struct Shutdown {
     began: Instant,
+    /// Once that is so, a plain job's new processes may be the work of a handler.
+    has_signalled: bool,
     awaited: HashSet<Pid>,
 }
 
@@ -107,57 +109,63 @@ impl Shutdown {
     pub fn begin() -> Self {
         Self {
             began: Instant::now(),
+            has_signalled: false,
             awaited: HashSet::new(),
         }
     }
 
-    /// Signals the daemons that are new. Returns whether to go on waiting.
+    /// Sends the signals that are due. Returns whether to go on waiting.
     pub fn advance(&mut self, sessions: &[Arc<Session>]) -> bool {
-        let mut waits = false;
+        let mut deputies = Vec::new();
         for session in sessions.iter().filter(|it| !it.guests.is_over()) {
             // Jobs that can continue without home do so if the link is down. A new connection would bring them their end.
-            let is_down = session
-                .link
-                .writer()
-                .status()
-                .is_some_and(|link| link.down.is_some());
+            let link = session.link.writer().status();
+            let is_down = link.is_some_and(|link| link.down.is_some() && !link.is_resting);
             if session.outages.contact().is_lost() || is_down && session.outages.can_have_orphans() {
                 session.guests.ending().end(&SessionError::Stopped);
-                continue;
-            }
-
-            for deputy in session.guests.all_deputies() {
-                waits |= self.began.elapsed() < SETTLING_TIME || self.awaits(session, &deputy);
+            } else {
+                deputies.extend(session.guests.all_deputies().into_iter().map(|it| (session, it)));
             }
         }
-        waits && self.began.elapsed() < TERMINATION_TIME_MAX
+        if self.began.elapsed() < SETTLING_TIME {
+            return !deputies.is_empty();
+        }
+
+        for (session, deputy) in &deputies {
+            if !self.awaited.contains(&deputy.pid) && self.end(session, deputy) {
+                self.awaited.insert(deputy.pid);
+            }
+        }
+        self.has_signalled = true;
+        self.began.elapsed() < TERMINATION_TIME_MAX
+            && deputies.iter().any(|(_, it)| self.awaited.contains(&it.pid))
     }
 
-    fn awaits(&mut self, session: &Session, deputy: &DeputyEntry) -> bool {
-        if self.awaited.contains(&deputy.pid) {
-            return true;
-        }
+    /// Terminates a process if that is due. Returns whether to wait for it.
+    fn end(&self, session: &Session, deputy: &DeputyEntry) -> bool {
         if deputy.is_dead() || deputy.phase().is_ending() || !deputy.phase().has_started() {
             return false;
         }
-
-        let terminated = deputy.status.lock().sent.terminated;
-        let has_signal = terminated.is_some_and(|time| time.elapsed() < TERMINATION_TIME_MAX);
-        let is_due =
-            session.export.view().resources.is_contained || !has_signal && is_daemon(session, deputy);
-        if !is_due && !has_signal {
-            return false;
+        let is_due = session.export.view().resources.is_contained
+            || !self.has_signalled && !has_signal(deputy) && is_daemon(session, deputy);
+        if !is_due {
+            return has_signal(deputy);
         }
 
-        if !has_signal {
+        let first = session.guests.deputy(deputy.job);
+        if first.is_some_and(|first| !first.phase().is_ending() && !has_signal(&first)) {
             let explain = || session.outages.gone(&SessionError::Stopped.to_string());
             deputy.job_record.cut_short.get_or_init(explain);
         }
-        if is_due {
-            log_failure(deputy.pid, terminate(deputy.pid));
-        }
-        self.awaited.insert(deputy.pid)
+        log_failure(deputy.pid, terminate(deputy.pid));
+        true
     }
+}
+
+/// Returns whether a guest has just had `SIGTERM`.
+fn has_signal(deputy: &DeputyEntry) -> bool {
+    let terminated = deputy.status.lock().sent.terminated;
+    terminated.is_some_and(|time| time.elapsed() < TERMINATION_TIME_MAX)
 }
 
 fn is_daemon(session: &Session, deputy: &DeputyEntry) -> bool {
