@@ -296,7 +296,8 @@ impl Agent {
 
     /// Lets the jobs' daemons end while their files still work. A shutdown has ended ssh too, so that may need a new login.
     fn end_daemons(&mut self, requests: &Receiver<MainRequest>) {
-        let (mut shutdown, mut request) = (stopping::Shutdown::begin(), None);
+        let mut shutdown = stopping::Shutdown::begin(&self.connections.sessions.deputies());
+        let mut request = None;
         while shutdown.advance(&self.connections.sessions.all()) {
             request
                 .into_iter()

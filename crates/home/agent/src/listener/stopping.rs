@@ -100,16 +100,16 @@ fn log_failure(deputy: Pid, sent: io::Result<()>) {
 /// Any process of a contained job may be a daemon. A plain job's are those that have left its session or outlasted its first process.
 pub(crate) struct Shutdown {
     began: Instant,
-    /// Once that is so, a plain job's new processes may be the work of a handler.
-    has_signalled: bool,
+    /// The processes at that time. A plain job's later ones may be the work of a signal handler.
+    earlier: HashSet<Pid>,
     awaited: HashSet<Pid>,
 }
 
 impl Shutdown {
-    pub fn begin() -> Self {
+    pub fn begin(deputies: &[Arc<DeputyEntry>]) -> Self {
         Self {
             began: Instant::now(),
-            has_signalled: false,
+            earlier: deputies.iter().map(|deputy| deputy.pid).collect(),
             awaited: HashSet::new(),
         }
     }
@@ -136,7 +136,6 @@ impl Shutdown {
                 self.awaited.insert(deputy.pid);
             }
         }
-        self.has_signalled = true;
         self.began.elapsed() < TERMINATION_TIME_MAX
             && deputies.iter().any(|(_, it)| self.awaited.contains(&it.pid))
     }
@@ -147,7 +146,7 @@ impl Shutdown {
             return false;
         }
         let is_due = session.export.view().resources.is_contained
-            || !self.has_signalled && !has_signal(deputy) && is_daemon(session, deputy);
+            || self.earlier.contains(&deputy.pid) && !has_signal(deputy) && is_daemon(session, deputy);
         if !is_due {
             return has_signal(deputy);
         }

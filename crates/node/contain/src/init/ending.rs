@@ -3,7 +3,7 @@
 //! One deputy stands for many processes, so the signals that each of them would get once can all arrive at one. Many programs take a
 //! second one for the order to skip their cleanup, as bash does with its history.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ const SHELL_INTERVAL: Duration = Duration::from_millis(20);
 const SHELL_TIME: Duration = Duration::from_secs(2);
 
 /// Fields of `/proc/PID/stat`.
+const PARENT_FIELD: usize = 4;
 const GROUP_FIELD: usize = 5;
 pub(super) const TERMINAL_FIELD: usize = 7;
 
@@ -28,6 +29,8 @@ pub(super) const TERMINAL_FIELD: usize = 7;
 pub(super) struct Ending {
     /// The recent `SIGTERM`s and `SIGHUP`s, by signal and the target of `kill`.
     sent: HashMap<(i32, i32), Instant>,
+    /// The members before the first of those `SIGTERM`s.
+    earlier: Vec<Pid>,
     /// The start of the latest termination.
     began: Option<Instant>,
     /// The interactive shells that it has yet to hang up. They ignore `SIGTERM`, and would pass an earlier `SIGHUP` on to their jobs.
@@ -39,6 +42,9 @@ impl Ending {
     pub fn send(&mut self, target: i32, signal: i32) -> io::Result<()> {
         if [libc::SIGTERM, libc::SIGHUP].contains(&signal) {
             self.sent.retain(|_, time| time.elapsed() < TERMINATION_TIME_MAX);
+            if signal == libc::SIGTERM && self.sent.keys().all(|(other, _)| *other != signal) {
+                self.earlier = members::list()?;
+            }
             self.sent.insert((signal, target), Instant::now());
         }
         match target {
@@ -72,10 +78,19 @@ impl Ending {
             .filter(|pid| is_shell(*pid) == Some(true))
             .collect();
 
+        // Parents usually precede their children.
+        let mut spared = HashSet::new();
         for pid in &all {
-            let group = Stat::of(pid).ok().and_then(|stat| stat.field(GROUP_FIELD));
-            let group = group.map_or(ALL, |group: i32| -group);
-            if !self.has_sent(libc::SIGTERM, &[pid.as_raw(), group, ALL]) {
+            let Ok(stat) = Stat::of(pid) else { continue };
+            let group = stat.field(GROUP_FIELD).map_or(ALL, |group: i32| -group);
+            let is_handlers = !self.earlier.contains(pid)
+                && stat
+                    .field(PARENT_FIELD)
+                    .is_some_and(|parent: Pid| spared.contains(&parent));
+
+            if is_handlers || self.has_sent(libc::SIGTERM, &[pid.as_raw(), group, ALL]) {
+                spared.insert(*pid);
+            } else {
                 kill(pid.as_raw(), libc::SIGTERM)?;
             }
         }
