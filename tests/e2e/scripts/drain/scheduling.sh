@@ -73,8 +73,8 @@ a_drain_does_not_wait_for_a_dead_agent() {
     AFIELD_TEST_SHORT_TIMERS=drain-return start_node n1 volumes=yes
     mkdir volume
     start a 1 --on n1
-    afield run --on n1 --contain --node-volume volume sh -c 'trap "echo saved > volume/data; exit" TERM; echo up; sleep 1000 & wait' > said &
-    await test -s said
+    afield run --on n1 --contain --node-volume volume sh daemon.sh &
+    await afield run --on n1 --node-volume volume test -e volume/up
     kill -KILL $(afield agent status --json | sed -n 's/.*"pid": *\([0-9]*\).*/\1/p')
     (on_node n1 node drain)
     ends_with a 125

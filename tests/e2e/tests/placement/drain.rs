@@ -1,6 +1,8 @@
 //! Tests draining nodes, freezing and preempting jobs, and memory pressure. The scenarios are functions in
 //! `drain/scheduling.sh`.
 
+use afield_e2e::script;
+
 use crate::common::scheduling::scenarios;
 
 scenarios! {
@@ -8,7 +10,6 @@ scenarios! {
 
     a_drain_saves_every_guest;
     the_owner_limits_a_drain;
-    a_drain_does_not_wait_for_a_dead_agent;
     frozen_guests_survive_a_drain;
     a_writing_process_moves_intact;
     freezing_is_invisible_to_the_parent;
@@ -21,4 +22,13 @@ scenarios! {
     memory_pressure_moves_guests_to_a_node_or_home;
     memory_pressure_freezes_a_guest_that_fits_nowhere;
     a_guest_that_cannot_leave_is_killed_at_the_limit;
+}
+
+scenarios! {
+    prepare = |arena| {
+        arena.write("daemon.sh", script!("orphans/daemon.sh"));
+        ""
+    };
+
+    a_drain_does_not_wait_for_a_dead_agent;
 }

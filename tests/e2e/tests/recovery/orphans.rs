@@ -193,14 +193,14 @@ fn a_contained_orphan_ends_or_says_what_it_waits_for() {
 #[test]
 fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
     let mut arena = patient_node();
-    let daemon = r#"trap "echo saved > volume/data; exit" TERM; sleep 1000 & echo up; wait"#;
+    arena.write("daemon.sh", script!("orphans/daemon.sh"));
     let path = format!("set -e; PATH={}:$PATH", arena.bin().display());
     let mut jobs = arena.start(&arena.bash(&format!(
         r#"{path}; for project in ours other; do (
             mkdir -p $project/volume; cd $project
             printf '%s\n' 'contain = "project"' 'volumes = ["volume"]' > afield.toml; afield init --approve
-            afield run --on node sh -c 'setsid sh -c "$0" > log 2>&1 &' '{daemon}'
-            await test -s log
+            afield run --on node sh -c 'setsid sh ../daemon.sh > /dev/null 2>&1 &'
+            await afield run --on node test -e volume/up
         ) done; echo ready"#
     )));
     jobs.until_output("ready");
@@ -214,8 +214,8 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
 
     arena.prepare(&format!(
         r#"{path}; cd ours; afield stop
-        [ "$(afield ps | grep -c orphaned)" = 1 ]
-        [ "$(afield run --on node cat volume/data 2>&1)" = saved ]
+        [ "$(checked afield ps | grep -c orphaned)" = 1 ]
+        [ "$(afield run --on node cat volume/data)" = saved ]
         afield stop | grep 'nothing to stop'
         cd ../other; afield stop; [ "$(afield ps --json)" = '[]' ]"#
     ));
