@@ -13,7 +13,7 @@ use afield_file_client::request::header_of;
 use afield_file_service::coherence::{Coherence, DelegationGrant};
 use afield_file_service::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
 use afield_file_service::files::{FileService, Occupancy, Options, Outcome, Validity};
-use afield_link::deferred::ASSIGNED;
+use afield_link::deferred::{ASSIGNED, DATED};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::shortcuts::Shortcuts;
@@ -257,14 +257,19 @@ impl SimulatedAgent {
             other => panic!("no script leads to {other:?}"),
         };
 
-        let opcode = header_of(&request)
-            .and_then(|header| Opcode::from_wire(header.opcode))
-            .expect("an opcode");
+        let header = header_of(&request).expect("a request");
+        let (opcode, is_dated) = (
+            Opcode::from_wire(header.opcode).expect("an opcode"),
+            header.padding & DATED != 0,
+        );
         if opcode.changes_names() || matches!(opcode, Opcode::Write | Opcode::SetAttributes | Opcode::Open) {
-            // A link shows an older file, even if home has had to copy that.
+            // A link shows an older file, even if home has had to copy that. A date is up to a round trip old, as documented.
             let missed = history.missed;
             history.record(opcode == Opcode::Write);
-            history.missed = if opcode == Opcode::Link {
+            if is_dated {
+                history.note_dated(opcode == Opcode::SetAttributes);
+            }
+            history.missed = if opcode == Opcode::Link || is_dated {
                 missed
             } else {
                 history.missed

@@ -2,6 +2,8 @@
 //!
 //! That process changes other names in the same directories, as an editor does. It also makes the job's changes to the same names, as a
 //! second run does, as far as those claim nothing. So the job must not fail, unless a change of it is late.
+//!
+//! The job also looks at what it has just changed, so its node dates the changes and lists the directories.
 
 use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
@@ -49,8 +51,18 @@ fn episode(random: &mut Rng, own: &str) -> Vec<Call> {
 
 pub fn job(random: &mut Rng) -> Vec<Call> {
     (0..random.usize(8..32))
-        .flat_map(|_| episode(random, "c"))
+        .flat_map(|_| [episode(random, "c"), inspection(random)].concat())
         .collect()
+}
+
+fn inspection(random: &mut Rng) -> Vec<Call> {
+    let directory = ["", "d/e"][random.usize(..2)];
+    let file = |name: &str| format!("{directory}/{name}").trim_start_matches('/').to_owned();
+    match random.u8(..4) {
+        0 => Vec::new(),
+        1 => vec![Stat(directory.into()), List(directory.into())],
+        _ => vec![Stat(file("output")), Stat(file("log")), Stat(file("b"))],
+    }
 }
 
 /// Returns the calls that the process at home makes while a change of the job is on its way.

@@ -101,6 +101,7 @@ impl Node {
         client.set_kernel(init_flag::DIRECT_IO_ALLOW_MMAP, true);
         client.set_can_revalidate(true);
         client.disable(disabled);
+        client.simulate_dates();
         client.snapshots.set_disk(Box::<SmallDisk>::default());
 
         let state = State {
@@ -604,6 +605,7 @@ impl State {
             .for_each(|thread| self.guests[thread.guest].acknowledged.push(index));
         self.acknowledged.push(Acknowledged {
             changes: submitted.changes.iter().cloned().map(named).collect(),
+            known: self.known,
             answered: kernel.event.get(),
             returned: usize::MAX,
             executed: None,

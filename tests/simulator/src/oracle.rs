@@ -21,7 +21,8 @@
 //!   home or a build step competes for names, or links a file that is removed while it is being written;
 //! * a counter under each kind of lock loses no update, and no task is claimed twice;
 //! * no store to a mapped file is lost;
-//! * a backup can open every file, and no new file is older than a stamp from before it existed;
+//! * a backup can open every file, and no new file is older than a stamp from before it existed, unless its node has dated it;
+//! * a date lowers no file's time, and follows the times that the node knows and those of its earlier changes;
 //! * no two guests hold the same lock, none waits for ever, and home keeps nothing that the nodes have
 //!   forgotten.
 //!
@@ -33,6 +34,7 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use afield_file_service::files::lock_memory::leased;
 use rustix::fs::{Dir, FileType, Mode, OFlags};
@@ -92,6 +94,8 @@ pub enum Change {
 #[derive(Debug)]
 pub struct Acknowledged {
     pub changes: Vec<(Number, Change)>,
+    /// The time that the node knew then.
+    pub known: usize,
     /// The events at which the node has answered, and at which the guest has continued.
     pub answered: usize,
     pub returned: usize,
@@ -109,6 +113,17 @@ pub struct Observation {
     /// The events at which the system call has begun, and has seen this.
     pub begun: usize,
     pub seen: usize,
+}
+
+impl State {
+    /// Returns the mtime in a form that can be compared.
+    fn mtime_rank(&self) -> u64 {
+        rank(self.mtime.unwrap_or(0))
+    }
+}
+
+fn rank(mtime: u64) -> u64 {
+    mtime.rotate_left(32)
 }
 
 impl Fact {
@@ -184,6 +199,10 @@ pub struct History {
     /// The time that a stamp file would have got at the last recording, and a new file that was older than that.
     stamp: (i64, i64),
     pub missed: Option<Number>,
+    /// The times that dated changes have led to, and a file whose mtime one has lowered.
+    dated: HashSet<usize>,
+    pub lowered: Option<Number>,
+    started: Instant,
     /// The times that silent changes have led to.
     silent: HashSet<usize>,
     /// Each file is held, so that its number is not reused and it can be read after its removal.
@@ -199,6 +218,9 @@ impl History {
             root: number,
             stamp: (0, 0),
             missed: None,
+            dated: HashSet::new(),
+            lowered: None,
+            started: Instant::now(),
             silent: HashSet::new(),
             files: BTreeMap::from([(number, (root, Vec::new()))]),
         };
@@ -243,6 +265,75 @@ impl History {
     pub fn record_silent(&mut self, is_written: bool) {
         self.record(is_written);
         self.silent.insert(self.now);
+    }
+
+    /// Notes that the last recorded change was dated. Unless it `may_set_times` explicitly, it must have lowered none.
+    pub fn note_dated(&mut self, may_set_times: bool) {
+        self.dated.insert(self.now);
+        for (number, (_, states)) in self.files.iter().filter(|_| !may_set_times) {
+            if let [.., (_, before), (time, after)] = &states[..]
+                && *time == self.now
+                && after.mtime_rank() < before.mtime_rank()
+            {
+                self.lowered = Some(*number);
+            }
+        }
+    }
+
+    /// Checks that each dated write follows the times that its node knew, and those of the node's earlier writes without a date.
+    fn check_dates(
+        &self,
+        acknowledged: &[Acknowledged],
+        resolve: impl Fn(Number) -> Number,
+    ) -> Result<(), (usize, String)> {
+        let mut undated = 0;
+        for request in acknowledged {
+            let ([(file, Change::Write { .. })], Some(time)) = (&request.changes[..], request.executed)
+            else {
+                continue;
+            };
+            let mtime = self.at(resolve(*file), time).map_or(0, State::mtime_rank);
+            if !self.dated.contains(&time) {
+                undated = undated.max(mtime);
+                continue;
+            }
+
+            let states = self.files.values().flat_map(|(_, states)| states);
+            let known = states.filter(|(since, _)| *since <= request.known);
+            if known.map(|(_, state)| state.mtime_rank()).fold(undated, u64::max) > mtime {
+                return Err((
+                    request.answered,
+                    format!("dates {:?} before an earlier change", request.changes),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether an observation is of a date that home may have refused: the run is so slow that changes are late, or
+    /// another process has given the file a later time.
+    fn is_refused_date(
+        &self,
+        observation: &Observation,
+        acknowledged: &[Acknowledged],
+        resolve: impl Fn(Number) -> Number,
+    ) -> bool {
+        let (file, Fact::Mtime(mtime)) = (resolve(observation.file), &observation.fact) else {
+            return false;
+        };
+        let is_dated = |request: &Acknowledged| {
+            request.executed.is_some_and(|time| self.dated.contains(&time))
+                && request.changes.iter().any(|(of, _)| resolve(*of) == file)
+        };
+        let is_foreign = |(time, state): &(usize, State)| {
+            *time > observation.known
+                && state.mtime_rank() > rank(*mtime)
+                && acknowledged.iter().all(|request| request.executed != Some(*time))
+        };
+
+        let mut states = self.files.get(&file).into_iter().flat_map(|(_, states)| states);
+        acknowledged.iter().any(is_dated)
+            && (self.started.elapsed() > Duration::from_millis(900) || states.any(is_foreign))
     }
 
     /// Returns the earliest time whose state may explain an observation of `file`.
@@ -291,6 +382,8 @@ impl History {
             self.check_executed(request, resolve)
                 .map_err(|text| (request.answered, text))?;
         }
+        self.check_dates(acknowledged, resolve)?;
+
         for observation in observations.iter().filter(|observation| observation.seen < end) {
             // A documented difference: the node takes the file for a new one until it hears from home.
             if joined
@@ -300,7 +393,9 @@ impl History {
                 continue;
             }
             let earliest = self.earliest(resolve(observation.file), observation);
-            if !(earliest..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve)) {
+            if !(earliest..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve))
+                && !self.is_refused_date(observation, acknowledged, resolve)
+            {
                 let Observation { file, fact, .. } = observation;
                 let mut text =
                     format!("saw {fact:?} of file {file} after time {earliest}, whose states were");

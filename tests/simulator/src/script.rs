@@ -280,6 +280,7 @@ impl Plan {
                             | Shortcut::Removals
                             | Shortcut::FreeSpace
                             | Shortcut::LockLeases
+                            | Shortcut::DatedChanges
                     ) && random.u8(..10) < share_off
                 })
                 .collect(),

@@ -462,6 +462,10 @@ impl<'a> World<'a> {
             ));
         }
 
+        if let Some(file) = self.history.lowered {
+            return Err((self.events, format!("a date has lowered the time of file {file}")));
+        }
+
         let mut locks = Vec::new();
         for (index, Machine { node, session, .. }) in self.machines.iter().enumerate() {
             let (state, on_node) = (&mut *node.state.borrow_mut(), |text| {

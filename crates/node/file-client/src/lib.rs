@@ -16,7 +16,7 @@
 //! | `attribute_changes`, `free_space`, `lock_leases`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
 //! | `caches` | what home has said about names and inodes, and what guests have changed since |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
-//! | `clock` | the time at home |
+//! | `clock`, `dates` | the time at home, and the times of changes to held files |
 //! | `gate` | the frames that wait for an invalidation |
 //! | `table` | the requests that are not complete |
 //! | `client` | the ordered list of shortcuts, and the handling of home's frames |
@@ -28,6 +28,7 @@ mod caches;
 mod client;
 mod clock;
 pub mod contents;
+mod dates;
 mod free_space;
 mod gate;
 mod lock_leases;
@@ -42,6 +43,7 @@ mod write_behind;
 
 pub use caches::births::basic_status;
 pub use caches::holdings::ACCESS_ACL;
+pub use caches::own_listings::is_own_offset;
 pub use caches::written::Excerpt;
 pub use client::{
     Awaited, CallKind, Caller, Client, Event, HomeReply, LocalReply, Question, RequestContext, StatCall,

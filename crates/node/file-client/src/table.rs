@@ -7,7 +7,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use afield_abi::fuse::{Opcode, RequestHeader};
+use afield_abi::fuse::{Attributes, Opcode, RequestHeader};
 use afield_link::invalidation::Change;
 use afield_link::wire::has_directory_mark;
 use afield_linux::Pid;
@@ -79,6 +79,8 @@ pub struct Forwarded {
     pub creator: Option<Creator>,
     pub effect: ReplyEffect,
     pub touched: Modifications,
+    /// The complete attributes before the request, in case the node answers it after all.
+    pub bases: Vec<(u64, Attributes)>,
     /// The logical time of the request, by which a stale reply is recognized.
     pub sent_at: u64,
     /// Whether a name in the reply has changed while the request was in flight.

@@ -69,6 +69,7 @@ impl Head {
                 head.header.uid,
                 head.header.gid,
                 head.header.pid,
+                head.header.padding,
             )
         };
         let how = |head: &Self| {

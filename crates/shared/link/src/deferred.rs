@@ -10,7 +10,7 @@
 //! Home can recall a [`Delegation`] at any time. The node returns it in a `NOTIFY_REPLY`, which follows every request
 //! that it has deferred under it.
 
-use afield_abi::fuse::RequestHeader;
+use afield_abi::fuse::{RequestHeader, SetAttributesRequest, set_flag};
 use afield_abi::repositories::{Tool, may_equal};
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -47,6 +47,57 @@ pub enum Delegation {
     Clock(u64),
     /// The [lease](crate::lock_leases) of this inode.
     Locks(u64),
+    /// From the node: whether home is to send a [`Reading`](Self::Reading) before every frame.
+    Readings(bool),
+    /// From home: the clock from which the node chooses dates.
+    Reading(ClockReading),
+    /// From the node: the date of the following [`DATED`] requests, in nanoseconds since 1970.
+    Date(u64),
+}
+
+/// A time that no file at home has been given a later one than.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClockReading {
+    /// Nanoseconds since 1970.
+    pub time_ns: u64,
+    /// Whether the times of files advance only once per timer tick, as before Linux 6.13.
+    pub is_coarse: bool,
+}
+
+/// The times of a file that a change sets to the present, besides the ctime.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stamps {
+    /// The access time.
+    pub atime: bool,
+    /// The modification time.
+    pub mtime: bool,
+}
+
+impl Stamps {
+    /// Those of `chmod`.
+    pub const NONE: Self = Self {
+        atime: false,
+        mtime: false,
+    };
+    /// Those of a write.
+    pub const MODIFIED: Self = Self {
+        atime: false,
+        mtime: true,
+    };
+    /// Those of a creation.
+    pub const BOTH: Self = Self {
+        atime: true,
+        mtime: true,
+    };
+
+    /// Returns those of a `SETATTR`.
+    pub fn of(set: &SetAttributesRequest) -> Self {
+        let has = |flag: u32| set.valid & flag != 0;
+        Self {
+            atime: has(set_flag::ACCESS_TIME_NOW),
+            mtime: has(set_flag::MODIFY_TIME_NOW) || has(set_flag::SIZE) && !has(set_flag::MODIFY_TIME),
+        }
+    }
 }
 
 /// The encoding of a [`Delegation`].
@@ -67,6 +118,9 @@ impl Delegation {
             Self::Sources(number) => (3, number),
             Self::Clock(time) => (4, time),
             Self::Locks(inode) => (5, inode),
+            Self::Readings(is_on) => (16, is_on.into()),
+            Self::Reading(reading) => (17 + u64::from(reading.is_coarse), reading.time_ns),
+            Self::Date(time) => (19, time),
         };
         DelegationRecord { kind, number }
     }
@@ -80,6 +134,12 @@ impl Delegation {
             (3, number) => Some(Self::Sources(number)),
             (4, time) => Some(Self::Clock(time)),
             (5, inode) => Some(Self::Locks(inode)),
+            (16, is_on @ (0 | 1)) => Some(Self::Readings(is_on == 1)),
+            (kind @ (17 | 18), time_ns) => Some(Self::Reading(ClockReading {
+                time_ns,
+                is_coarse: kind == 18,
+            })),
+            (19, time) => Some(Self::Date(time)),
             _ => None,
         }
     }
@@ -147,6 +207,10 @@ pub const CLAIMS_NAME: u16 = 16;
 
 /// Like [`CLAIMS_NAME`], for the new name in a rename.
 pub const CLAIMS_NEW_NAME: u16 = 32;
+
+/// Bit in the `padding` of a change that the node has answered: it sets times to the latest [date](Delegation::Date) instead of the
+/// present. The node can then report those times before home has executed the change.
+pub const DATED: u16 = 1 << 10;
 
 /// Returns whether `name` is that of a repository's metadata, which no job holds. Editors and prompts run version
 /// control tools at any time, and those rely on lock files.

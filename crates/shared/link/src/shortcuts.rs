@@ -60,8 +60,10 @@ shortcuts! {
     DeferredAttributes "deferred-attributes",
     /// Defers removing or renaming a file that a job holds.
     DeferredNames "deferred-names",
-    /// Lets a job hold the trees that the user has named. It counts the opens and `access` calls that this saves.
+    /// Lets a job hold the trees that the user has named. It counts the opens, listings and `access` calls that this saves.
     Delegation "delegation",
+    /// Chooses the times of changes to held files, and answers `stat` after them.
+    DatedChanges "dated-changes",
     /// Answers `fstat` of a new file, whose inode home has made in advance.
     SpareInodes "spare-inodes",
     /// Sends a change to the attributes of an open file like its writes.
@@ -139,7 +141,7 @@ shortcuts! {
 }
 
 /// Shortcuts of earlier releases, which settings may still name.
-const REMOVED: [&str; 2] = ["dated-changes", "prefetch-new-directories"];
+const REMOVED: [&str; 1] = ["prefetch-new-directories"];
 
 impl Shortcut {
     /// Returns the shortcut that the ID of a [`Prefetch`](crate::frame::Kind::Prefetch) frame stands for.
@@ -206,10 +208,7 @@ mod tests {
             assert_eq!(Shortcut::from_id(shortcut as u64), Some(shortcut));
         }
         assert_eq!("".parse(), Ok(Shortcuts::NONE));
-        assert_eq!(
-            "dated-changes,prefetch-new-directories".parse(),
-            Ok(Shortcuts::NONE)
-        );
+        assert_eq!("prefetch-new-directories".parse(), Ok(Shortcuts::NONE));
         assert!("contents,fast".parse::<Shortcuts>().is_err());
     }
 }

@@ -8,18 +8,22 @@ use crate::common::trees::arena;
 
 /// Runs a scenario of `rivals.py` with `--on`, `--spread` and `--contain`, in an old directory and in one that a job makes.
 fn compete(scenario: &str) {
-    compete_with(scenario, "");
+    compete_with(scenario, "", "");
 }
 
-/// Like [`compete`]. The first job owns the directories in `own`.
-fn compete_with(scenario: &str, own: &str) {
+/// Like [`compete`]. The first job owns the directories in `own`, and `shortcuts_off` is that setting.
+fn compete_with(scenario: &str, own: &str, shortcuts_off: &str) {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
     arena.write("rivals.py", script!("exclusion/rivals.py"));
 
+    let setting = match shortcuts_off {
+        "" => String::new(),
+        names => format!("export AFIELD_FILES_SHORTCUTS_OFF={names}; "),
+    };
     arena.prepare(&format!(
-        "PATH={}:$PATH; node={} own={own} scenario={scenario}\n{}",
+        "{setting}PATH={}:$PATH; node={} own={own} scenario={scenario}\n{}",
         arena.bin().display(),
         arena.node_address(),
         script!("exclusion/rivals.sh")
@@ -93,8 +97,9 @@ fn a_backup_has_the_database_that_jobs_use() {
 /// Two claims within a round trip end a job that holds the directory, so the scenarios with locks cannot demand that all jobs succeed.
 #[test]
 fn a_collector_and_a_backup_work_in_an_own_directory() {
-    compete_with("Collector", ".");
-    compete_with("Backup", ".");
+    // The job looks at each new file, so its node would choose the times. The manual gives this remedy.
+    compete_with("Collector", ".", "dated-changes");
+    compete_with("Backup", ".", "");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod exclusion;
 mod file_identity;
 mod file_systems;
 mod groups;
+mod held_times;
 mod holding;
 mod live_names;
 mod lock_memory;

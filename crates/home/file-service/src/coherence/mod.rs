@@ -46,6 +46,7 @@
 //! | [`mounts`] | file systems that can be watched |
 
 mod event;
+pub(crate) mod file_clock;
 mod foreign_files;
 mod fscrypt;
 mod kernel_files;

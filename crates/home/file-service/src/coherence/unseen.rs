@@ -11,7 +11,7 @@ use afield_link::invalidation;
 use afield_linux::Limit;
 
 use super::event::{Event, Key};
-use super::{Mark, NAME_EVENTS, State, Subscription};
+use super::{Mark, NAME_EVENTS, State, Subscription, file_clock};
 
 /// Maximum number of unseen changes. Beyond it, a change to a name counts for its whole directory.
 const CHANGES_MAX: Limit = Limit::new(1 << 14, 4);
@@ -43,6 +43,8 @@ pub(super) struct UnseenChanges {
     sent: u64,
     /// The last reading of the clock that the node has been sent.
     clock: Duration,
+    /// Whether the node dates its changes, for which it must know a time after every one that a frame can reveal.
+    wants_readings: bool,
 }
 
 impl UnseenChanges {
@@ -75,6 +77,13 @@ impl UnseenChanges {
         let clock = Delegation::Clock(u64::try_from(now.as_nanos()).unwrap_or(0));
         if now.abs_diff(self.clock) >= CLOCK_INTERVAL && invalidation::append_recall(payload, clock).is_ok() {
             self.clock = now;
+        }
+
+        // Only a list of changes that amounts to everything fills a frame, and the node then holds nothing.
+        if self.wants_readings
+            && invalidation::append_recall(payload, Delegation::Reading(file_clock::read())).is_err()
+        {
+            tracing::debug!("a frame has no room for the clock");
         }
     }
 }
@@ -150,6 +159,13 @@ impl Subscription {
     pub(crate) fn track_unseen(&self) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
             listener.unseen.get_or_insert_default();
+        }
+    }
+
+    /// Begins or ceases to send a [reading](Delegation::Reading) before every frame.
+    pub(crate) fn set_readings(&self, is_on: bool) {
+        if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
+            listener.unseen.get_or_insert_default().wants_readings = is_on;
         }
     }
 

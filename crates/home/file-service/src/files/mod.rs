@@ -23,6 +23,7 @@
 //! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
 //! | `deferred`, `collisions` | changes acknowledged before they are executed; other processes' changes at the same time |
 //! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
+//! | `dates` | the times that a node has chosen for its changes |
 //! | `link_sources` | the other files to which a node may defer hard links |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | [`lock_memory`] | leases that keep mutexes and semaphores in one page cache |
@@ -49,6 +50,7 @@ mod collisions;
 mod contents;
 pub(crate) mod credentials;
 mod data;
+mod dates;
 mod decode;
 mod deferred;
 mod delegation;
@@ -266,6 +268,7 @@ pub struct FileService {
     pub used_directories: used_directories::UsedDirectories,
     delegations: Delegations,
     changes: Changes,
+    dates: dates::Dates,
     free_space: free_space::FreeSpace,
 }
 
@@ -304,6 +307,7 @@ impl FileService {
             used_directories: used_directories::UsedDirectories::new(&tree),
             delegations: Delegations::new(&tree, &cache),
             changes: Changes::default(),
+            dates: dates::Dates::default(),
             free_space: Default::default(),
             tree,
             cache,
@@ -500,6 +504,9 @@ impl FileService {
             Delegation::Spares => self.names.spares.clear(),
             Delegation::Sources(latest) => self.deferral.sources.take_back(latest),
             Delegation::Clock(time) => self.deferral.collisions.set_time(time),
+            Delegation::Readings(is_on) => session.set_readings(is_on),
+            Delegation::Date(date) => self.dates.set(date),
+            Delegation::Reading(_) => return Err(Errno::INVAL),
         }
         Ok(())
     }
@@ -545,11 +552,14 @@ impl FileService {
             None
         };
 
-        let whole = request.clone();
+        let (whole, dating) = (request.clone(), self.dates.begin(&self.tree, opcode, request));
         let outcome = match self.dispatch(opcode, request, reply) {
             Err(errno) if collisions::is_redundant_removal(opcode, &header, errno) => Outcome::Reply,
             outcome => outcome?,
         };
+        if let Some(dating) = dating {
+            self.dates.finish(&self.tree, &self.cache, dating);
+        }
         if let Some(session) = self.cache.coherence() {
             for mark in still_held {
                 let names = whole.clone().changed_names();

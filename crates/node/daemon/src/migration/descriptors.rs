@@ -151,6 +151,12 @@ pub fn describe_table(
                     }
                     known.push(number);
                     if descriptors::is_directory(leader, number) {
+                        if afield_file_client::is_own_offset(file.offset as u64) {
+                            return Err(Refusal::temporary(format!(
+                                "it is in the middle of listing its {}",
+                                name()
+                            )));
+                        }
                         flags |= libc::O_DIRECTORY as u32;
                         if flags & libc::O_PATH as u32 == 0 && !has_directory_mark(flags) {
                             table.ties.extend(others.tie(number, FileClass::File));

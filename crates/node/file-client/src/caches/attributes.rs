@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `UntilInvalidated` | The entry survives reads, since they will not change the access time ([`ATTRIBUTES_ATIME_STABLE`]). |
 //! | `UntilRead` | The entry is dropped when a read is sent to home. |
+//! | `Predicted` | The node has applied [dated](crate::dates) changes itself. Only their job may use the entry, until a read is sent to home. |
 //! | `Provisional` | The file is new and empty, and only its times are estimates. |
 //! | `Size` | Only the size is accurate, for example after a guest's write. The kernel needs no more to validate its page cache. |
 //!
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
 use afield_fuse_device::tables::HashMap;
+use afield_link::deferred::ASSIGNED;
 use afield_linux::Limit;
 
 use super::eviction::make_room;
@@ -36,6 +38,7 @@ const LIFETIME: Duration = Duration::from_secs(50 * 60);
 enum Validity {
     UntilInvalidated,
     UntilRead,
+    Predicted,
     Provisional,
     Size,
 }
@@ -44,6 +47,8 @@ enum Validity {
 struct CachedAttributes {
     attributes: Attributes,
     validity: Validity,
+    /// For a prediction, a bit for each of the first blocks that writes have skipped.
+    holes: u64,
     since: Instant,
 }
 
@@ -81,6 +86,7 @@ impl AttributeCache {
         let known = CachedAttributes {
             attributes,
             validity: holds,
+            holes: 0,
             since,
         };
         self.of.insert(inode, known);
@@ -93,9 +99,15 @@ impl AttributeCache {
     /// Returns an inode's attributes if they are cached and fully valid.
     pub fn get(&self, inode: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&inode)?;
-        let holds =
-            !matches!(known.validity, Validity::Size | Validity::Provisional) && self.is_young(known, now);
-        holds.then_some(known.attributes)
+        let holds = matches!(known.validity, Validity::UntilInvalidated | Validity::UntilRead);
+        (holds && self.is_young(known, now)).then_some(known.attributes)
+    }
+
+    /// Like [`get`](Self::get), but also returns predicted attributes.
+    pub fn complete(&self, inode: u64, now: Instant) -> Option<Attributes> {
+        let known = self.of.get(&inode)?;
+        let holds = !matches!(known.validity, Validity::Size | Validity::Provisional);
+        (holds && self.is_young(known, now)).then_some(known.attributes)
     }
 
     /// Returns a file's cached attributes, so that the kernel can validate its page cache. The kernel needs
@@ -108,6 +120,7 @@ impl AttributeCache {
     /// Drops the cached attributes of `inode` if reading it may change its access time. Called when a
     /// guest's read is sent to home.
     pub fn read(&mut self, inode: u64) {
+        self.drop_prediction(inode);
         if let Some(CachedAttributes {
             validity: Validity::UntilRead,
             ..
@@ -130,6 +143,38 @@ impl AttributeCache {
     /// attributes, such as timestamps, may differ at home.
     pub fn set(&mut self, inode: u64, attributes: &Attributes, now: Instant) {
         self.insert(inode, attributes, Validity::Size, now);
+    }
+
+    /// Caches the attributes that an inode will have once home has executed the changes so far.
+    pub fn set_predicted(&mut self, inode: u64, attributes: &Attributes, now: Instant) {
+        self.insert(inode, attributes, Validity::Predicted, now);
+    }
+
+    /// Returns the known holes among a file's first blocks. Only writes preserve that record.
+    pub fn holes(&mut self, inode: u64) -> Option<&mut u64> {
+        self.of.get_mut(&inode).map(|known| &mut known.holes)
+    }
+
+    /// Keeps only the size of predicted attributes.
+    pub fn drop_prediction(&mut self, inode: u64) {
+        if let Some(known) = self
+            .of
+            .get_mut(&inode)
+            .filter(|it| it.validity == Validity::Predicted)
+        {
+            known.validity = Validity::Size;
+        }
+    }
+
+    /// Corrects the inode number of a new file.
+    pub fn identify(&mut self, inode: u64, number: u64) {
+        if let Some(known) = self.of.get_mut(&inode).filter(|it| it.attributes.inode != number) {
+            // Home has opened another process's file instead.
+            if known.attributes.inode & ASSIGNED == 0 {
+                known.validity = Validity::Size;
+            }
+            known.attributes.inode = number;
+        }
     }
 
     /// Caches the attributes of a file that the node has just created from a spare inode.

@@ -6,18 +6,20 @@
 
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{Attributes, Opcode, SetAttributesRequest, set_flag};
+use afield_abi::fuse::{Attributes, Entries, Opcode, SetAttributesRequest, set_flag};
 use afield_fuse_device::kernel_cache::KernelCache;
 use afield_fuse_device::tables::{HashMap, HashSet};
 use afield_link::deferred::{NAMES_MAX, is_metadata};
 use afield_link::invalidation::Change;
 use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, EXECUTES, HAS_ACLS, HELD, MOUNT, NO_XATTRS, PostOpAttributes, field,
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, EXECUTES, HAS_ACLS, HAS_BIRTH_TIME, HELD, MOUNT, NO_XATTRS,
+    PostOpAttributes, field,
 };
 use afield_link::prefetch::ANY_XATTR;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Limit, Pid};
 
+use super::own_listings::Listed;
 use super::touched::Modifications;
 use crate::request::Request;
 
@@ -81,8 +83,14 @@ pub struct Record {
     pub is_new: bool,
     /// The number of subdirectories that guests have waited for since the record began.
     subdirectory_waits: u8,
-    /// With a `holder`, the names that this directory may have.
-    names: HashSet<Box<[u8]>>,
+    /// Whether the file system stores times to the nanosecond. One that lacks birth times may not.
+    pub keeps_dates: bool,
+    /// With a `holder`, the names that this directory may have, each with what home has listed if it is unchanged since.
+    names: HashMap<Box<[u8]>, Option<Listed>>,
+    /// What home has listed as `.` and `..`.
+    dots: [Option<Listed>; 2],
+    /// Whether no name has changed since home has begun a listing. It buffers the entries.
+    expects_listing: bool,
     /// Whether one of those may be absent, since a guest has waited for a change to it.
     has_doubtful_name: bool,
     /// Home's latest flags for this directory, or for the one in which the inode was created.
@@ -92,7 +100,21 @@ pub struct Record {
 impl Record {
     /// Returns whether this directory is known to have no entry `name`.
     pub fn lacks(&self, name: &[u8]) -> bool {
-        self.holder.is_some() && !self.names.contains(name)
+        self.holder.is_some() && !self.names.contains_key(name)
+    }
+
+    /// Returns the entries that this directory may have, once home has listed it.
+    pub fn entries(&self) -> Option<impl Iterator<Item = (&[u8], Option<Listed>)>> {
+        let dots = [
+            (&b"."[..], Some(self.dots[0]?)),
+            (&b".."[..], Some(self.dots[1]?)),
+        ];
+        Some(
+            self.names
+                .iter()
+                .map(|(name, listed)| (&**name, *listed))
+                .chain(dots),
+        )
     }
 
     /// Returns whether this is no directory, or a directory that is known to be empty.
@@ -207,8 +229,14 @@ impl Holdings {
 
     /// Adds the record of an older file in `parent`, which `holder` holds. Its extended attributes are unknown.
     pub fn adopt(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: Attributes) {
-        if let Some(origin) = self.inodes.get(&parent).map(|it| it.origin) {
+        if let Some(&Record {
+            origin, keeps_dates, ..
+        }) = self.inodes.get(&parent)
+        {
             self.insert(inode, (Some(holder), origin), attributes);
+            self.inodes
+                .entry(inode)
+                .and_modify(|record| record.keeps_dates = keeps_dates);
         }
     }
 
@@ -217,7 +245,10 @@ impl Holdings {
     }
 
     fn set_flags(&mut self, inode: u64, flags: u32) {
-        self.inodes.entry(inode).and_modify(|record| record.flags = flags);
+        if let Some(record) = self.inodes.get_mut(&inode) {
+            record.flags = flags;
+            record.keeps_dates = flags & HAS_BIRTH_TIME != 0 && record.mount().is_some();
+        }
     }
 
     /// Returns whether a job has created the file `inode` without the extended attribute `name`. Setting any ends its record.
@@ -243,7 +274,10 @@ impl Holdings {
             },
             is_new: false,
             subdirectory_waits: 0,
-            names: HashSet::default(),
+            keeps_dates: false,
+            names: HashMap::default(),
+            dots: [None; 2],
+            expects_listing: false,
             has_doubtful_name: false,
             flags: 0,
         };
@@ -288,12 +322,46 @@ impl Holdings {
             return;
         };
 
+        record.expects_listing = false;
         match may_exist {
-            true => self.names += usize::from(record.names.insert(name.into())),
-            false => self.names -= usize::from(record.names.remove(name)),
+            true => self.names += usize::from(record.names.insert(name.into(), None).is_none()),
+            false => self.names -= usize::from(record.names.remove(name).is_some()),
         }
         if record.names.len() > NAMES_MAX {
             self.remove(directory);
+        }
+    }
+
+    /// Records that home is about to list `directory` from its start.
+    pub fn expect_listing(&mut self, directory: u64) {
+        self.inodes
+            .entry(directory)
+            .and_modify(|record| record.expects_listing = true);
+    }
+
+    /// Records a part of that listing.
+    pub fn learn_listing(&mut self, directory: u64, entries: Entries<'_>) {
+        let Some(record) = self.inodes.get_mut(&directory).filter(|it| it.expects_listing) else {
+            return;
+        };
+
+        for entry in entries {
+            let known = match entry.name {
+                b"." => record.dots.first_mut(),
+                b".." => record.dots.last_mut(),
+                name => record.names.get_mut(name),
+            };
+            if let Some(known) = known {
+                let (number, kind) = (entry.record.directory.inode, entry.record.directory.kind);
+                *known = Some(Listed { number, kind });
+            }
+        }
+    }
+
+    /// Records that `inode` may have another `..`.
+    pub fn moved(&mut self, inode: u64) {
+        if let Some(record) = self.inodes.get_mut(&inode) {
+            (record.dots, record.expects_listing) = ([None; 2], false);
         }
     }
 

@@ -13,6 +13,7 @@
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
+//! | [`shown`], [`own_listings`] | the attributes and listings of those that the node has made up |
 //! | [`contests`] | the names in those that other processes change too |
 //! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
@@ -28,8 +29,10 @@ pub mod link_sources;
 pub mod listing;
 pub mod mount_paths;
 pub mod opens;
+pub mod own_listings;
 pub mod prefetch;
 pub mod query_cache;
+pub mod shown;
 pub mod touched;
 pub mod written;
 
@@ -119,6 +122,8 @@ pub struct Caches {
     pub written: WrittenData,
     pub births: BirthTimes,
     pub holdings: Holdings,
+    pub shown: shown::ShownAttributes,
+    pub own_listings: own_listings::OwnListings,
     pub contests: contests::Contests,
     pub sources: link_sources::LinkSources,
     /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
@@ -219,6 +224,9 @@ impl Caches {
     }
 
     fn settle(&mut self, inode: u64, attributes: &Attributes, lasting: bool, (changes, now): (u64, Instant)) {
+        if lasting && self.shown.has(inode) {
+            self.shown.review(inode, &births::basic_status(attributes));
+        }
         match lasting && self.is_read(inode, attributes, changes) {
             true => self.attributes.set(inode, attributes, now),
             false => self.attributes.learn(inode, attributes, lasting, now),
@@ -247,26 +255,20 @@ impl Caches {
     }
 
     /// Replaces the placeholder for a new file's inode number, whatever guests have done to the file since.
-    pub fn identify(&mut self, after: &PostOpAttributes, now: Instant) {
+    pub fn identify(&mut self, after: &PostOpAttributes) {
         let (inode, number) = (after.inode, after.attributes.inode);
         self.holdings.edit(inode, |attributes| attributes.inode = number);
-        if let Some(predicted) = self
-            .attributes
-            .for_page_cache(inode, now)
-            .filter(|it| it.inode != number)
-        {
-            self.attributes.set(
-                inode,
-                &Attributes {
-                    inode: number,
-                    ..predicted
-                },
-                now,
-            );
-        }
+        self.attributes.identify(inode, number);
         if self.kernel_cache.is_known(inode) {
             self.births.learn_after(after);
         }
+    }
+
+    /// Returns the number of an inode, which may be a placeholder, and its type.
+    pub fn identity(&self, inode: u64, now: Instant) -> Option<(u64, u32)> {
+        let held = || Some(self.holdings.recent(inode, now)?.attributes);
+        let attributes = self.attributes.for_page_cache(inode, now).or_else(held)?;
+        Some((attributes.inode, attributes.mode & libc::S_IFMT))
     }
 
     /// Returns the range that a `READ` of `inode` returns, if guests have written all of it.
@@ -318,9 +320,10 @@ impl Caches {
     }
 
     /// Keeps the kernel from caching attributes that a guest has changed since they were requested at logical time
-    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile.
+    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile. Nor may it cache those of
+    /// which a job has seen a prediction.
     pub fn expire_if_stale(&self, entry: &mut EntryReply, changes: u64) {
-        if !self.is_fresh(entry.inode, changes) {
+        if !self.is_fresh(entry.inode, changes) || self.shown.has(entry.inode) {
             (entry.attributes_valid, entry.attributes_valid_nanoseconds) = (0, 0);
         }
     }
@@ -380,6 +383,8 @@ impl Caches {
     pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
         self.prefetched.forgotten(inode);
         self.births.forget(inode);
+        self.shown.forget(inode);
+        self.own_listings.forget(inode);
         self.generated.remove(&inode);
         self.holdings.remove(inode);
         self.fixed_entries.forget(inode);

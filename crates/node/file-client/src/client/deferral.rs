@@ -17,13 +17,10 @@
 //! A request [claims](CLAIMS_NAME) the name of an exclusive creation, a directory, a link, a file that it renames and has not made,
 //! and a file that it removes and that may be empty. Any other removal may be a claim too, but the call does not show that.
 //!
-//! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits. Without a
+//! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits unless it can be
+//! [predicted](super::predictions). Without a
 //! [spare inode](crate::spares), a new file's dentry is not
 //! cached either: a guest could open and map the file without a lookup, and `/proc` would show the placeholder.
-//!
-//! The node does not choose times: a file would appear at home with a time from before it was visible, and
-//! make would miss it. The node does not make up listings, whose order and offsets are those of home's file
-//! system.
 //!
 //! Nothing is deferred if
 //!
@@ -45,8 +42,8 @@ use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::{
-    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DEFERRED, Delegation, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope,
-    assigned_id, is_metadata,
+    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, Delegation, HOLDS, LINKS_MAX, LINKS_SOURCE,
+    Scope, assigned_id, is_metadata,
 };
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
@@ -54,6 +51,7 @@ use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Limit, Pid};
 use zerocopy::IntoBytes;
 
+use super::predictions::Bases;
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
@@ -99,6 +97,9 @@ struct Deferral<'a, 'b> {
     is_companion: bool,
     /// The names and inodes that the request modifies.
     touched: Modifications,
+    bases: Bases,
+    /// Set once the request has been sent with this date.
+    date: Option<Duration>,
     /// The request as home gets it.
     header: RequestHeader,
     body: Vec<u8>,
@@ -280,6 +281,12 @@ impl Deferral<'_, '_> {
         if let Some(attributes) = &mut known {
             attributes.size = if truncates { 0 } else { attributes.size };
             self.client.caches.attributes.set(inode, attributes, self.now);
+        }
+        if let (false, [(_, unchanged)]) = (truncates, &self.bases[..]) {
+            self.client
+                .caches
+                .attributes
+                .set_predicted(inode, unchanged, self.now);
         }
         Some(self.open_reply(inode, flags, truncates).as_bytes().to_vec())
     }
@@ -496,6 +503,7 @@ impl Deferral<'_, '_> {
         let caches = &mut self.client.caches;
         caches.kernel_cache.moved((from, old), (to, new), false);
         caches.holdings.set_name(to, new, true);
+        caches.holdings.moved(inode);
         moved.inspect(|attributes| caches.attributes.set(inode, attributes, self.now));
         self.set_absent(from, old);
         Some(Vec::new())
@@ -570,6 +578,16 @@ impl Deferral<'_, '_> {
             }
         }
 
+        let is_plain_open = |open: OpenRequest| open.flags as i32 & libc::O_TRUNC == 0;
+        if self.request.opcode != Opcode::Open || !self.request.record().is_ok_and(is_plain_open) {
+            let job = match self.holder {
+                Holder::Job(job) => Some(job),
+                _ => None,
+            };
+            self.date = client.date(self.request, job, (touched, &self.bases));
+            self.header.padding |= self.date.map_or(0, |_| DATED);
+        }
+
         let adds_name = created.is_some() || self.request.opcode == Opcode::Link;
         let unconfirmed = Unconfirmed {
             changed: touched.inodes().collect(),
@@ -635,6 +653,8 @@ impl Client {
         let mut deferral = Deferral {
             now: self.now,
             is_companion: self.is_for_companion(exchange),
+            bases: self.bases(&touched),
+            date: None,
             client: self,
             request,
             holder,
@@ -654,6 +674,14 @@ impl Client {
             (_, ReplyEffect::Moved { old, to, new, .. }) => deferral.rename(&old, (to, &new)),
             _ => None,
         }?;
+
+        let Deferral {
+            touched, bases, date, ..
+        } = deferral;
+        if let Some(date) = date {
+            let created = (request.opcode == Opcode::Create).then(|| assigned_id(&header));
+            self.predict(request, (&touched, &bases), created, date);
+        }
 
         // Both records begin with the flags.
         if let (true, Ok(flags)) = (opens, request.record()) {
@@ -722,6 +750,7 @@ impl Client {
     /// and unexpected results.
     pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
         self.unconfirmed_since = self.now;
+        self.dates.confirm(request.changes, self.now);
         self.spares.received(request.order, &reply.after.spares, self.now);
         if reply.error != 0 {
             self.has_rejection = true;
@@ -743,7 +772,7 @@ impl Client {
         for after in &reply.after.inodes {
             let (inode, mut after) = (after.inode, *after);
             if request.created == Some(inode) {
-                caches.identify(&after, now);
+                caches.identify(&after);
                 if after.attributes.mode & libc::S_IFMT == libc::S_IFDIR && !is_usable(&after) {
                     caches.holdings.remove(inode);
                 }

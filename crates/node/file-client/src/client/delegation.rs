@@ -224,8 +224,11 @@ impl Client {
         self.give_back(Delegation::Files);
     }
 
-    /// Returns the spare inodes and link sources if guests have stopped using them.
+    /// Returns the spare inodes, the link sources and the clock if guests have stopped using them.
     pub(super) fn return_unused(&mut self) {
+        if self.dates.tick() {
+            self.give_back(Delegation::Readings(false));
+        }
         if self.spares.expire(self.now) {
             self.give_back(Delegation::Spares);
         }

@@ -221,6 +221,9 @@ impl Client {
         let known = self.caches.attributes.for_page_cache(inode, now);
         self.track(exchange);
         let changed: Vec<_> = exchange.forwarded.take()?.touched.inodes().collect();
+        if has(libc::O_TRUNC) {
+            self.dates.choose(None, (self.caches.changes, 0), now);
+        }
         for &inode in &changed {
             let resources = self.caches.prefetched.mark_modified(inode);
             self.release(resources);

@@ -6,6 +6,7 @@
 //! | [`answers`], [`opens`], [`locking`], [`file_systems`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
 //! | [`delegation`] | what the node answers about held files, and their return |
 //! | [`leased`] | the locks and opens of the files that the user has named |
+//! | [`predictions`], [`listings`] | their attributes and entries while changes are on their way |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outage`] | what changes while home is away |
 //! | [`wal_headers`] | the order in which SQLite's mapped index is written back |
@@ -21,11 +22,13 @@ mod file_systems;
 mod hashes;
 mod interface;
 mod leased;
+mod listings;
 mod locking;
 mod opens;
 mod outage;
 mod outbox;
 mod pinned;
+mod predictions;
 mod prefetched;
 mod proc_sizes;
 mod queries;
@@ -59,6 +62,7 @@ pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
 use crate::clock::HomeClock;
 use crate::contents::Contents;
+use crate::dates::Dates;
 use crate::free_space::FreeSpace;
 use crate::gate::Gate;
 use crate::lock_leases::LockLeases;
@@ -114,6 +118,7 @@ pub struct Client {
     pub free_space: FreeSpace,
     spares: SpareInodes,
     clock: HomeClock,
+    dates: Dates,
     /// The time since which home has owed a reply to a deferred request and sent none.
     unconfirmed_since: Instant,
     /// The number of open files up to which home allows further opens to be deferred.
@@ -160,6 +165,7 @@ impl Client {
             free_space: FreeSpace::default(),
             spares: SpareInodes::default(),
             clock: HomeClock::default(),
+            dates: Dates::default(),
             unconfirmed_since: now,
             opens_max: 0,
             has_rejection: false,
@@ -234,6 +240,8 @@ impl Client {
                 match recall {
                     Delegation::Files => self.return_files(),
                     Delegation::Locks(inode) => self.recall_lease(inode),
+                    // A reply may overtake this frame.
+                    Delegation::Reading(reading) => self.dates.observe(reading, self.now),
                     _ => {}
                 }
             }

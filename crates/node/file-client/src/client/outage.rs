@@ -109,6 +109,8 @@ impl Client {
         // Home may execute the requests that were sent meanwhile before the write.
         let sent = self.table.take_forwarded(header.unique)?;
         self.touch(&sent.touched);
+        self.dates
+            .choose(None, (self.caches.changes, write.size as usize), self.now);
         self.caches.answers.invalidate_for(Opcode::Write, header.inode);
         self.caches.written.forget(header.inode);
 

@@ -125,13 +125,16 @@ impl Client {
     /// guest adds a watch. `reading` is true if that covers open, read or close events.
     pub fn add_watch(&mut self, reading: bool) {
         self.caches.written.disable();
+        self.dates.has_watches = true;
         if reading {
             self.caches.opens.close_at_once();
         }
     }
 
-    /// Lets unused files stay open again. Call when no guest is left that could have a watch.
+    /// Forgets the watches of earlier guests, and the predictions that they have seen. Call when none of them is left.
     pub fn forget_watches(&mut self) {
+        self.caches.shown.forget_all();
+        self.dates.has_watches = false;
         self.caches.opens.keep_again();
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
-    StatxReply, WriteReply, open_reply_flag,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, Entries, EntryReply, Opcode, OpenReply,
+    ReplyHeader, StatxReply, WriteReply, open_reply_flag,
 };
 use afield_fuse_device::OWN_DEVICES;
 use afield_fuse_device::connections::connection_of;
@@ -107,6 +107,14 @@ impl Client {
             return invalidations;
         }
 
+        if matches!(sent.opcode, Opcode::ReadDirectory | Opcode::ReadDirectoryPlus)
+            && !passing
+            && !sent.is_contested
+        {
+            let body = &reply.bytes[size_of::<ReplyHeader>()..];
+            let entries = Entries::new(body, sent.opcode == Opcode::ReadDirectoryPlus);
+            self.caches.holdings.learn_listing(inode, entries);
+        }
         if matches!(sent.effect, ReplyEffect::Listing) {
             self.hide_replacements(inode, &mut reply.bytes[size_of::<ReplyHeader>()..]);
         }
@@ -130,6 +138,7 @@ impl Client {
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
         self.keep_written(sent, body, &fresh);
+        self.uphold_shown(sent, body);
         super::proc_sizes::expire(sent.opcode, body);
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);

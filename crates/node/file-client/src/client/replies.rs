@@ -84,6 +84,7 @@ impl Client {
             Some(Entry::Parked { .. }) => return Err(WireError::Malformed("file reply")),
             Some(Entry::Forwarded(request)) => {
                 self.note_reply_for_leases(&request, &mut reply);
+                self.dates.confirm(request.sent_at, self.now);
                 if request.opcode == Opcode::Open {
                     self.reload_contents(request.inode, reply.body());
                 }

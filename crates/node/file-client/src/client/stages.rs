@@ -124,6 +124,7 @@ const STAGES: &[Stage] = {
         shortcut(S::Delegation, &[Access], Client::access_held),
         shortcut(S::Delegation, &[RemoveDirectory], Client::refuse_full_directory),
         always(&[Link], Client::make_room_for_sources),
+        shortcut(S::DatedChanges, &[GetAttributes, Statx], Client::describe_held),
         shortcut(S::SpareInodes, &[GetAttributes, Statx], Client::describe_new),
         shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
@@ -159,6 +160,8 @@ const STAGES: &[Stage] = {
         always(&[], Client::choose_purpose),
         always(&[], Client::use_prefetched),
         always(&[Open], Client::open_with_lease),
+        always(&[ReadDirectory, ReadDirectoryPlus], Client::list_held),
+        always(&[GetAttributes, Statx], Client::ask_for_dates),
         shortcut(S::ReadAhead, &[Read], Client::read_ahead),
         always(&[Read], Client::read_contents),
         shortcut(S::FreeSpace, &[Open, SetLock, SetLockWait], Client::expect_free_space),
@@ -293,6 +296,7 @@ impl Client {
             Some(end) => Modifications::write(header.inode, end),
             None => Modifications::by(request, &effect, &self.caches.kernel_cache),
         };
+        let bases = self.bases(&touched);
         self.touch(&touched);
         self.caches.holdings.sent(request, &touched, self.caches.changes);
 
@@ -312,6 +316,7 @@ impl Client {
             creator: caller.map(Caller::creator),
             effect,
             touched,
+            bases,
             sent_at: self.caches.changes,
             is_contested: false,
             is_prefetched: false,

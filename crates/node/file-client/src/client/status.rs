@@ -118,6 +118,7 @@ impl Client {
         if !is_plain
             || !block_size.is_power_of_two()
             || inode == ROOT_INODE
+            || self.caches.shown.has(inode)
             || self.mount_entries.contains_key(&inode)
         {
             return None;

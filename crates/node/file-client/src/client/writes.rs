@@ -36,7 +36,8 @@ impl Client {
                 // The guest continues before home replies, so the caches must reflect the write at once.
                 self.keep_data(&exchange.request, is_placed);
                 self.count(Shortcut::WriteBehind);
-                self.outbox.push_back(exchange.for_home());
+                let sent = exchange.forwarded.take()?;
+                self.send_behind(exchange, (&sent.touched, &sent.bases));
                 return Some(Step::Reply(reply));
             }
             Ok(Some(WriteCompletion::Wait(point))) => {
@@ -131,6 +132,10 @@ impl Client {
             matches!(completion, Some(Ok(Some(WriteCompletion::Answer(_))))),
             "writeback never waits"
         );
+        // A withheld header is sent long after it has touched the caches.
+        self.caches.changes += 1;
+        self.dates
+            .choose(None, (self.caches.changes, part.len()), self.now);
         self.outbox.push_back(part);
     }
 
@@ -176,9 +181,11 @@ impl Client {
 
         self.drop_handles(inode);
         self.caches.answers.invalidate_for(exchange.request.opcode, inode);
-        self.touch(&Modifications::set(inode));
-        self.outbox.push_back(exchange.for_home());
+        let touched = Modifications::set(inode);
+        let bases = self.bases(&touched);
+        self.touch(&touched);
         self.caches.attributes.set(inode, &after, self.now);
+        self.send_behind(exchange, (&touched, &bases));
         self.caches.holdings.edit(inode, |attributes| *attributes = after);
         self.caches.kernel_cache.set_watched(inode, false);
         answer_attributes(exchange, after, 0)

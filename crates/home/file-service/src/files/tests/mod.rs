@@ -4,6 +4,7 @@ mod attributes;
 mod changes;
 mod coherence;
 mod data;
+mod dates;
 mod directories;
 mod exhaustion;
 mod hostile;

@@ -1,0 +1,72 @@
+//! Lists a held directory whose changes may still be on their way home.
+//!
+//! Home gives a holder only the names. Their inode numbers and types come from home's first listing, which also brings the attributes
+//! that `ls -l` needs. For a name that guests have changed since, they come from its cached entry.
+
+use std::collections::BTreeMap;
+
+use afield_abi::fuse::{Opcode, ReadRequest};
+use afield_link::deferred::ASSIGNED;
+use afield_link::shortcuts::Shortcut;
+
+use super::Client;
+use super::stages::{Exchange, Step};
+use crate::caches::holdings::Holder;
+use crate::caches::own_listings::Listed;
+
+impl Client {
+    /// Begins a listing of the node's own, or continues one.
+    pub(super) fn list_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (directory, read) = (exchange.inode(), exchange.request.record::<ReadRequest>().ok()?);
+        if read.offset == 0 {
+            let holder = Holder::Job(self.holding_job(exchange)?);
+            if self.begin_listing(directory, holder).is_none() {
+                self.caches.holdings.expect_listing(directory);
+                return None;
+            }
+        }
+
+        let record = self.caches.holdings.recent(directory, self.now);
+        let is_gone = |name: &[u8]| !matches!(name, b"." | b"..") && record.is_some_and(|it| it.lacks(name));
+        let is_plus = exchange.request.opcode == Opcode::ReadDirectoryPlus;
+        let body = self
+            .caches
+            .own_listings
+            .read(directory, (&read, is_plus), is_gone)?;
+        self.count(Shortcut::Delegation);
+        exchange.answer(&body)
+    }
+
+    fn begin_listing(&mut self, directory: u64, holder: Holder) -> Option<()> {
+        let record = self.caches.holdings.own(directory, holder, self.now)?;
+        if self.table.in_flight().any(|other| other.may_disturb(directory)) {
+            return None;
+        }
+
+        let mut entries = BTreeMap::new();
+        for (name, listed) in record.entries()? {
+            if let Some(listed) = listed {
+                entries.insert(name, listed);
+                continue;
+            }
+
+            let inode = match self.caches.kernel_cache.lasting_entry(directory, name)? {
+                0 => continue,
+                inode => inode,
+            };
+            let (number, kind) = self.caches.identity(inode, self.now)?;
+            if number & ASSIGNED != 0 {
+                (kind == libc::S_IFREG).then(|| self.spares.missed());
+                return None;
+            }
+            entries.insert(
+                name,
+                Listed {
+                    number,
+                    kind: kind >> 12,
+                },
+            );
+        }
+        self.caches.own_listings.begin(directory, entries)
+    }
+}

@@ -1,0 +1,329 @@
+//! Answers `stat` for a held file whose changes are still on their way home.
+//!
+//! The node applies each [dated](crate::dates) change to its cached attributes, which then stay complete. A `stat` waits
+//!
+//! * after a change without a date;
+//! * for a new inode whose number is unknown, and the first time for a new directory or symbolic link;
+//! * if only home knows the result: the blocks of a large file with holes, the set-ID bits, the links after renaming a directory, and
+//!   times that a file system may not store.
+
+use std::time::Duration;
+
+use afield_abi::fuse::{
+    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, Opcode, StatxReply, WriteRequest,
+};
+use afield_link::deferred::{ASSIGNED, DATED, Delegation, Scope, Stamps};
+use afield_link::shortcuts::Shortcut;
+use afield_linux::Pid;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::Client;
+use super::answers::answer_attributes;
+use super::stages::{Exchange, Step};
+use crate::caches::births::{self, basic_status};
+use crate::caches::holdings::Holder;
+use crate::caches::shown::Shown;
+use crate::caches::touched::Modifications;
+use crate::request::Request;
+use crate::table::Forwarded;
+
+/// The only block size for which the number of blocks is predicted.
+const BLOCK_BYTES: u32 = 4096;
+
+/// Every file system stores times up to this one.
+const SECONDS_MAX: u64 = i32::MAX as u64;
+
+/// The complete attributes that inodes have had before a change.
+pub type Bases = Vec<(u64, Attributes)>;
+
+fn stamped(mut attributes: Attributes, stamps: Stamps, date: Duration) -> Attributes {
+    let time = (date.as_secs(), date.subsec_nanos());
+    if stamps.atime {
+        (attributes.atime, attributes.atime_nanoseconds) = time;
+    }
+    if stamps.mtime {
+        (attributes.mtime, attributes.mtime_nanoseconds) = time;
+    }
+    (attributes.ctime, attributes.ctime_nanoseconds) = time;
+    attributes
+}
+
+/// Returns the attributes of a directory in which `opcode` has changed a name.
+fn directory_after(opcode: Opcode, before: Attributes, date: Duration) -> Attributes {
+    // Some file systems always report one link.
+    let links = match opcode {
+        Opcode::MakeDirectory if before.links > 1 => before.links.saturating_add(1),
+        Opcode::RemoveDirectory if before.links > 1 => before.links - 1,
+        _ => before.links,
+    };
+    stamped(Attributes { links, ..before }, Stamps::MODIFIED, date)
+}
+
+/// Returns the 512-byte blocks of a file that `write` leaves with `size`, and updates its `holes`. Assemblers and linkers write out of order.
+fn blocks_after(write: &WriteRequest, before: &Attributes, size: u64, holes: &mut u64) -> Option<u64> {
+    const UNITS: u64 = BLOCK_BYTES as u64 / 512;
+    let count = |bytes: u64| bytes.div_ceil(BLOCK_BYTES.into());
+    let below = |block: u64| if block < 64 { (1 << block) - 1 } else { u64::MAX };
+
+    let (old, first) = (count(before.size), write.offset / u64::from(BLOCK_BYTES));
+    let are_holes_known =
+        before.blocks / UNITS + u64::from(holes.count_ones()) >= old && first <= old.max(64);
+    let written = below(count(write.offset.checked_add(write.size.into())?)) & !below(first);
+    *holes = (*holes | below(first) & !below(old)) & !written & below(count(size));
+    are_holes_known.then(|| {
+        before
+            .blocks
+            .max((count(size) - u64::from(holes.count_ones())) * UNITS)
+    })
+}
+
+/// Completes `after`, which has what `request` has made of a file's size, mode, links and explicit times.
+fn file_after(
+    request: &Request<'_>,
+    [before, after]: [Attributes; 2],
+    holes: &mut u64,
+    date: Duration,
+) -> Option<Attributes> {
+    let stamps = match request.opcode {
+        Opcode::Create => Stamps::BOTH,
+        Opcode::Open | Opcode::Write => Stamps::MODIFIED,
+        Opcode::SetAttributes => Stamps::of(&request.record().ok()?),
+        _ => Stamps::NONE,
+    };
+    let blocks = match request.opcode {
+        Opcode::Write => blocks_after(&request.record().ok()?, &before, after.size, holes)?,
+        _ if after.size == before.size => before.blocks,
+        _ => (after.size == 0).then_some(0)?,
+    };
+
+    let after = stamped(Attributes { blocks, ..after }, stamps, date);
+    let is_plain = after.mode & (libc::S_IFMT | 0o7000) == libc::S_IFREG && before.mode & 0o7000 == 0;
+    (is_plain && after.block_size == BLOCK_BYTES && after.atime.max(after.mtime) <= SECONDS_MAX)
+        .then_some(after)
+}
+
+fn as_shown(attributes: Attributes, shown: &Shown) -> Attributes {
+    Attributes {
+        size: shown.status.size,
+        ctime: shown.status.ctime.seconds as u64,
+        ctime_nanoseconds: shown.status.ctime.nanoseconds,
+        ..attributes
+    }
+}
+
+/// The kernel passes a file handle only when it validates its pages or needs the size.
+fn needs_only_size(request: &Request<'_>) -> bool {
+    let has_handle = |record: GetAttributesRequest| record.flags & GET_HANDLE != 0;
+    request.opcode == Opcode::GetAttributes && request.record().is_ok_and(has_handle)
+}
+
+impl Client {
+    /// Takes dates from home's readings alone, for a simulation whose time is not home's.
+    pub fn simulate_dates(&mut self) {
+        self.dates.is_simulated = true;
+    }
+
+    /// Returns the caller's job, if that may hold files.
+    pub(super) fn holding_job(&self, exchange: &Exchange<'_, '_>) -> Option<Pid> {
+        let caller = self.deferring_caller(exchange)?;
+        (caller.scope == Scope::Delegation).then_some(caller.job)
+    }
+
+    /// Returns what a change starts from. Call before it [touches](Self::touch) the caches.
+    pub(super) fn bases(&self, touched: &Modifications) -> Bases {
+        let base = |inode| Some((inode, self.caches.attributes.complete(inode, self.now)?));
+        touched
+            .inodes()
+            .filter(|_| self.dates.is_running())
+            .filter_map(base)
+            .collect()
+    }
+
+    /// Chooses the date of a change that the node answers itself, and that has just touched the caches. If there is one, the
+    /// request must be sent next, as [`DATED`].
+    pub(super) fn date(
+        &mut self,
+        request: &Request<'_>,
+        job: Option<Pid>,
+        (touched, bases): (&Modifications, &Bases),
+    ) -> Option<Duration> {
+        if !self.dates.is_running() {
+            return None;
+        }
+
+        // Only the holder may choose an inode's mtime. Linking, renaming and unlinking leave a file's own as it is.
+        let directories = || touched.names().iter().map(|(directory, _)| *directory);
+        let may_date = |inode: u64, job: Pid| {
+            let record = self.caches.holdings.own(inode, Holder::Job(job), self.now);
+            record.is_some_and(|it| it.keeps_dates && it.attributes.uid == request.header.uid)
+                && !self.table.in_flight().any(|other| other.may_disturb(inode))
+        };
+        // A guest may have set a time from the node's clock, which home would take for another process's.
+        let is_ahead = |(_, before): &(u64, Attributes)| {
+            self.dates
+                .is_ahead(before.mtime, before.mtime_nanoseconds, self.now)
+        };
+        let job = job
+            .filter(|_| !self.gate.is_invalidating() && !self.gate.is_behind() && !self.outage.is_away)
+            .filter(|job| {
+                directories()
+                    .chain([request.header.inode])
+                    .all(|it| may_date(it, *job))
+            })
+            .filter(|_| !bases.iter().any(is_ahead));
+
+        let date = self
+            .dates
+            .choose(job, (self.caches.changes, request.bytes.len()), self.now)?;
+        if date.is_new {
+            self.give_back(Delegation::Date(
+                u64::try_from(date.time.as_nanos()).unwrap_or(u64::MAX),
+            ));
+        }
+        Some(date.time)
+    }
+
+    /// Completes the attributes of the inodes that a dated request has changed. The caches must have its other effects.
+    pub(super) fn predict(
+        &mut self,
+        request: &Request<'_>,
+        (touched, bases): (&Modifications, &Bases),
+        created: Option<u64>,
+        date: Duration,
+    ) {
+        let (caches, now) = (&mut self.caches, self.now);
+        touched.inodes().for_each(|inode| caches.shown.forget(inode));
+        let moves_file = |inode| {
+            caches
+                .identity(inode, now)
+                .is_some_and(|(_, kind)| kind != libc::S_IFDIR)
+        };
+        if touched.names().len() == 2 && !touched.targets().next().is_some_and(moves_file) {
+            return;
+        }
+
+        let new = created.and_then(|inode| Some((inode, caches.attributes.for_page_cache(inode, now)?)));
+        for &(inode, before) in bases.iter().chain(&new) {
+            let mut holes = caches.attributes.holes(inode).map_or(0, |holes| *holes);
+            let after = match touched.names().iter().any(|(directory, _)| *directory == inode) {
+                true => Some(directory_after(request.opcode, before, date)),
+                false => (caches.attributes.for_page_cache(inode, now))
+                    .and_then(|after| file_after(request, [before, after], &mut holes, date)),
+            };
+            if let Some(after) = after {
+                caches.attributes.set_predicted(inode, &after, now);
+                caches
+                    .attributes
+                    .holes(inode)
+                    .into_iter()
+                    .for_each(|known| *known = holes);
+            }
+        }
+    }
+
+    /// Sends a change to an open file that the node answers itself. The caches must have its effects, apart from the times.
+    pub(super) fn send_behind(&mut self, exchange: &mut Exchange<'_, '_>, change: (&Modifications, &Bases)) {
+        // Nobody can compare the times of a file whose data stays on the node.
+        if !exchange.context.is_retained
+            && let Some(date) = self.date(&exchange.request, self.holding_job(exchange), change)
+        {
+            exchange.request.header.padding |= DATED;
+            self.predict(&exchange.request, change, None, date);
+        }
+        self.outbox.push_back(exchange.for_home());
+    }
+
+    /// Returns whether `inode` is a new file that is still open and empty. Many libraries call `fstat` then, without an interest in the times.
+    fn is_just_created(&self, inode: u64) -> bool {
+        let is_empty = || {
+            self.caches
+                .attributes
+                .for_page_cache(inode, self.now)
+                .is_some_and(|it| it.size == 0)
+        };
+        self.write_behind.knows(inode, inode) && is_empty()
+    }
+
+    /// Answers with predicted attributes, or with home's if a job has seen a prediction of them.
+    pub(super) fn describe_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let is_wanted = self.dates.is_running() && !self.is_just_created(exchange.inode());
+        let (inode, caches, now) = (exchange.inode(), &mut self.caches, self.now);
+        if needs_only_size(&exchange.request) {
+            let attributes = caches.attributes.for_page_cache(inode, now);
+            return answer_attributes(exchange, attributes.filter(|_| caches.shown.has(inode))?, 0);
+        }
+
+        let job = exchange.context.caller.map_or(Pid::NONE, |caller| caller.job);
+        let (mut attributes, is_real) = (
+            caches.attributes.complete(inode, now)?,
+            caches.attributes.get(inode, now).is_some(),
+        );
+        let is_usable = match is_real {
+            true => caches.shown.has(inode),
+            false => attributes.inode & ASSIGNED == 0 && caches.holdings.holds(inode, job),
+        };
+        let is_statx = exchange.request.opcode == Opcode::Statx;
+        let has_birth =
+            || births::is_plain(&exchange.request) && caches.births.reply(inode, &attributes).is_some();
+        if !is_usable || is_statx && !has_birth() {
+            return None;
+        }
+
+        let status = basic_status(&attributes);
+        match caches.shown.review(inode, &status) {
+            Some(shown) if shown.job == job => attributes = as_shown(attributes, &shown),
+            _ if is_real => {}
+            _ => caches.shown.insert(inode, job, status),
+        }
+        if !is_real {
+            self.dates.hit(is_wanted);
+            (inode & ASSIGNED != 0).then(|| self.spares.hit());
+        }
+
+        if !is_statx {
+            return answer_attributes(exchange, attributes, 0);
+        }
+        let reply = caches.births.reply(inode, &attributes)?;
+        exchange.answer(StatxReply { valid: 0, ..reply }.as_bytes())
+    }
+
+    /// Records that a guest waits for attributes. If its job holds the file, later ones should not have to.
+    pub(super) fn ask_for_dates(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        // Home's reply must not be contradicted.
+        let inode = exchange.inode();
+        self.caches.attributes.drop_prediction(inode);
+
+        let job = self
+            .holding_job(exchange)
+            .filter(|_| self.uses(Shortcut::DatedChanges))?;
+        let record = self.caches.holdings.own(inode, Holder::Job(job), self.now)?;
+        if record.keeps_dates
+            && !self.is_just_created(inode)
+            && self.dates.missed(job, self.caches.changes + 1, self.now)
+        {
+            self.give_back(Delegation::Readings(true));
+            // No earlier request may pass for a confirmation of that.
+            self.caches.changes += 1;
+            exchange.forwarded.as_mut()?.sent_at = self.caches.changes;
+        }
+        None
+    }
+
+    /// Keeps the `body` of home's reply from contradicting a prediction that the caller's job has seen.
+    pub(super) fn uphold_shown(&self, sent: &Forwarded, body: &mut [u8]) -> Option<()> {
+        let shown = Some(&self.caches.shown).filter(|shown| shown.has(sent.inode))?;
+        let is_callers = |shown: &Shown| sent.creator.is_some_and(|creator| creator.job == shown.job);
+        if sent.opcode == Opcode::GetAttributes {
+            let (reply, _) = AttributesReply::mut_from_prefix(body).ok()?;
+            (reply.valid, reply.valid_nanoseconds) = (0, 0);
+            let shown = shown.get(sent.inode, &basic_status(&reply.attributes));
+            reply.attributes = as_shown(reply.attributes, &shown.filter(is_callers)?);
+        } else if sent.opcode == Opcode::Statx {
+            let (reply, _) = StatxReply::mut_from_prefix(body).ok()?;
+            (reply.valid, reply.valid_nanoseconds) = (0, 0);
+            let Shown { status, .. } = shown.get(sent.inode, &reply.statx).filter(is_callers)?;
+            (reply.statx.size, reply.statx.ctime) = (status.size, status.ctime);
+        }
+        Some(())
+    }
+}
