@@ -1,10 +1,16 @@
 //! Periods that a test would otherwise have to sleep through. `AFIELD_TEST_SHORT_TIMERS` lists the names of those to shorten.
+//! A test that must act before one ends names it in `AFIELD_TEST_LONG_TIMERS`.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 static SHORTENED: LazyLock<String> =
     LazyLock::new(|| std::env::var("AFIELD_TEST_SHORT_TIMERS").unwrap_or_default());
+static LENGTHENED: LazyLock<String> =
+    LazyLock::new(|| std::env::var("AFIELD_TEST_LONG_TIMERS").unwrap_or_default());
+
+/// Longer than any test.
+const LONG: Duration = Duration::from_secs(3600);
 
 /// A period whose length may cost time, but never changes a result.
 #[derive(Debug, Clone, Copy)]
@@ -19,11 +25,15 @@ impl Timer {
         Self { name, normal, short }
     }
 
-    /// Returns the period. Only debug builds can shorten it.
+    /// Returns the period. Only debug builds can change it.
     pub fn get(self) -> Duration {
-        match cfg!(debug_assertions) && SHORTENED.split(',').any(|name| name == self.name) {
-            true => self.short,
-            false => self.normal,
+        let is_in = |names: &LazyLock<String>| {
+            cfg!(debug_assertions) && names.split(',').any(|name| name == self.name)
+        };
+        match (is_in(&SHORTENED), is_in(&LENGTHENED)) {
+            (true, _) => self.short,
+            (_, true) => LONG,
+            _ => self.normal,
         }
     }
 }

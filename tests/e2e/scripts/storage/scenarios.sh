@@ -137,6 +137,8 @@ evicted_tmpdir() {
 
 # A daemon tells a job that it has written a file, but the disk at home is full.
 failed_write() {
+    # Without a lease, the write would wait, and the server would get its error.
+    export AFIELD_TEST_LONG_TIMERS=write-leases
     lend; project p; mkdir disk; mount -t tmpfs -o size=2g none disk
     local build="python3 -S ../peers.py build"
     run $build 'write("disk/new", "x" * 4096), append("x" * 4096)'
