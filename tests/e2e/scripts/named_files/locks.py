@@ -78,6 +78,17 @@ def holding(name):
     while not os.path.exists(f"{name}.stop"): lock(name, file); increment(file); time.sleep(0.005)
     os.pwrite(file, b"finished", 0)
 
+def guarding(name):
+    """Opens its lock file as a shell does, and counts in another file."""
+    values = []
+    while not os.path.exists(f"{name}.stop") or len(values) < 20:
+        with open(name, "w") as guard:
+            lock(name, guard)
+            file = open_counter(f"{name}.count"); values.append(increment(file)); os.close(file)
+        if len(values) == 20: os.close(open_counter(f"{name}.{os.getpid()}.ready"))
+        time.sleep(0.005)
+    print(*values)
+
 def connect(name):
     database = sqlite3.connect(name, timeout=100, isolation_level=None)
     database.execute("pragma synchronous = off")
@@ -155,6 +166,17 @@ def databases(*run):
         assert sorted(values) == list(range(len(values))), (name, values)
         assert connect(name).execute("select *, (select count(*) from t) from pragma_integrity_check").fetchall() == [("ok", 2 * len(values))]
     each(compete, ["delete", "wal"])
+
+def nodes(*run):
+    def compete(name):
+        for path in name, f"{name}.count": os.close(open_counter(path))
+        first = start(run, name, "guarding")
+        until(lambda: is_leased(name), first)
+        second = start([*run[:2], "--on", "node2", *run[4:]], name, "guarding")
+        until(lambda: os.path.exists(f"{name}.{second.pid}.ready"), second)
+        values = finish(name, first) + finish(name, second)
+        assert sorted(values) == list(range(len(values))), (name, values)
+    each(compete, list(KINDS))
 
 def bystander(*run):
     """A file that only lies in an own directory can always be opened at once."""

@@ -53,6 +53,14 @@ fn sqlite_in_a_container_works_beside_a_reader_and_writer_at_home() {
 }
 
 #[test]
+fn jobs_on_two_nodes_exclude_each_other() {
+    let mut arena = arena(|_| {});
+    arena.start_more_nodes(1);
+    play(&arena, "nodes", "--stay --own .");
+    arena.expect_clean();
+}
+
+#[test]
 fn other_files_of_an_own_directory_get_no_lease() {
     play_with_delay("bystander", "--stay");
 }
