@@ -288,6 +288,13 @@ impl<'a> World<'a> {
         let mut nodes = (0..NODES).chain(0..NODES);
         nodes.any(|node| required_actions().any(|action| self.act(node, action)))
             || self.machines.iter_mut().any(Machine::reconnect)
+            || self.has_named_file && self.repeat_recalls()
+    }
+
+    /// Waits until home repeats a recall that has overtaken its lease. Returns false if there is none.
+    fn repeat_recalls(&mut self) -> bool {
+        self.now += Duration::from_millis(100);
+        (0..NODES).any(|node| self.act(node, Action::Reply))
     }
 
     /// Lets the process at home lock, count and unlock within one round trip, which random delays rarely allow.

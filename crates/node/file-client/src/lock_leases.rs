@@ -63,8 +63,12 @@ impl Lease {
         }
     }
 
+    pub fn is_granted(&self) -> bool {
+        self.granted_at.is_some()
+    }
+
     pub fn is_usable(&self, now: Instant) -> bool {
-        self.granted_at.is_some() && self.request.is_none_or(|(_, sent)| now < sent + SILENCE_MAX)
+        self.is_granted() && self.request.is_none_or(|(_, sent)| now < sent + SILENCE_MAX)
     }
 
     pub fn is_idle(&self, now: Instant) -> bool {

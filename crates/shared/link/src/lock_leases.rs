@@ -10,9 +10,13 @@
 //! A node uses a lease only if it has returned none for that inode since it has asked. Home repeats a recall until it is answered, so the
 //! node ignores one that overtakes the grant.
 
-/// Bit in the flags of a `SETLK` that takes no lock, but asks for the lease of its handle or renews it. Home executes it in order, and fails it
+/// Bit in the flags of a `SETLK` that takes no lock, but asks for the lease of its handle. Home executes it in order, and fails it
 /// with `EPERM` unless the caller's job has named the file.
 pub const LOCK_LEASE: u32 = 1 << 29;
+
+/// With [`LOCK_LEASE`]: the node is using the lease. If that has ended, home must not take another, which would cover the locks that the
+/// node has granted in between.
+pub const LOCK_RENEWAL: u32 = 1 << 28;
 
 /// Bit in the `open_flags` of an `OPEN` that asks for the lease too, and in those of the reply that grants it. A deferred `OPEN` with this bit
 /// gets the lease's open file.

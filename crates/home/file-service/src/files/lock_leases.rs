@@ -122,7 +122,7 @@ impl LockLeases {
     }
 
     /// Takes or renews the lease of a named file. Fails with `EAGAIN` if that is open elsewhere.
-    pub(super) fn take(self: &Arc<Self>, file: &OpenFile) -> Result<()> {
+    pub(super) fn take(self: &Arc<Self>, file: &OpenFile, is_renewal: bool) -> Result<()> {
         if !Self::is_predictable(file) || file.description().is_some() {
             return Err(Errno::PERM);
         }
@@ -136,7 +136,7 @@ impl LockLeases {
             let is_intact = lease.excludes(now) && !lease.is_recalled;
             return is_intact.then_some(()).ok_or(Errno::AGAIN);
         }
-        if state.leases.len() >= LEASES_MAX.get() {
+        if is_renewal || state.leases.len() >= LEASES_MAX.get() {
             return Err(Errno::AGAIN);
         }
 

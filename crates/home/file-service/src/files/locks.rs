@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use afield_abi::fuse::{FileLock, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
 use afield_link::deferred::is_deferred;
-use afield_link::lock_leases::LOCK_LEASE;
+use afield_link::lock_leases::{LOCK_LEASE, LOCK_RENEWAL};
 use afield_linux::Pid;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -148,7 +148,8 @@ pub(super) fn lock(
     let record: LockRequest = request.record()?;
     let (header, open_files) = (request.header, &files.open_files);
     if record.flags & LOCK_LEASE != 0 {
-        let leased = open_files.lease(header.pid, record.handle, header.inode);
+        let is_renewal = record.flags & LOCK_RENEWAL != 0;
+        let leased = open_files.lease(header.pid, (record.handle, header.inode), is_renewal);
         return leased.map(|()| Outcome::Reply);
     }
 

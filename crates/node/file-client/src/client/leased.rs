@@ -8,7 +8,7 @@ use afield_abi::fuse::{
 use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::{DEFERRED, Delegation, Scope, assigned_id};
 use afield_link::invalidation::Change;
-use afield_link::lock_leases::{LOCK_LEASE, OPEN_LEASE, database_of};
+use afield_link::lock_leases::{LOCK_LEASE, LOCK_RENEWAL, OPEN_LEASE, database_of};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use zerocopy::{FromBytes, IntoBytes};
@@ -157,7 +157,7 @@ impl Client {
 
         if lease.needs_request(now) {
             let record = LockRequest {
-                flags: LOCK_LEASE,
+                flags: LOCK_LEASE | if lease.is_granted() { LOCK_RENEWAL } else { 0 },
                 ..flock(handle, libc::F_WRLCK)
             };
             let unique = self.send_own(header, Opcode::SetLock, record.as_bytes());

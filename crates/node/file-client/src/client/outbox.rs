@@ -176,6 +176,8 @@ impl Client {
     pub fn handle_forget(&mut self, inode: u64, lookups: u64) -> u64 {
         let forgotten = self.caches.kernel_cache.forget(inode, lookups);
         if forgotten.is_gone {
+            // The file may get another ID, under which an open would not find its lease.
+            self.return_lease(inode);
             self.own_sizes.forget(inode);
             let handles = self.caches.forget(inode);
             self.close(handles);

@@ -14,14 +14,20 @@ use crate::files::lock_memory::leased;
 
 impl OpenFiles {
     /// Leases the file behind `handle` for guest `pid`, or renews that lease.
-    pub(in crate::files) fn lease(&self, pid: Pid, handle: u64, inode: u64) -> Result<()> {
+    pub(in crate::files) fn lease(
+        &self,
+        pid: Pid,
+        (handle, inode): (u64, u64),
+        is_renewal: bool,
+    ) -> Result<()> {
         let file = self.open_file(handle, inode)?;
         if !self.speculates || !self.lock_leases.is_named(pid, &file) {
             return Err(Errno::PERM);
         }
 
-        match self.lock_leases.take(&file) {
-            Err(Errno::AGAIN) if self.handles.suspend_readers(inode) => self.lock_leases.take(&file),
+        let take = || self.lock_leases.take(&file, is_renewal);
+        match take() {
+            Err(Errno::AGAIN) if self.handles.suspend_readers(inode) => take(),
             result => result,
         }
     }

@@ -454,7 +454,11 @@ impl OpenFiles {
             None => self.open_inode(self.tree.layers_for(request.header.pid), &inode, flags)?,
         };
         let wants_lease = !is_in_order && record.open_flags & OPEN_LEASE != 0;
-        if wants_lease && self.lease(request.header.pid, open.handle, inode.id).is_ok() {
+        if wants_lease
+            && self
+                .lease(request.header.pid, (open.handle, inode.id), false)
+                .is_ok()
+        {
             open.open_flags |= OPEN_LEASE;
             // This reply stands for those of the locks, which can guard shared files.
             self.cache.revalidate_for_lock();
