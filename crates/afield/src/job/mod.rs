@@ -60,6 +60,7 @@ pub fn run(arguments: &Run, options: Options) -> Result<u8, Failure> {
     notices.print(
         facts.project.as_ref().filter(|_| !arguments.reports.quiet),
         settings,
+        arguments.is_shell,
     );
     start::start(&plan?)
 }

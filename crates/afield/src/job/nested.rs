@@ -4,30 +4,57 @@
 //! description is a file, because tools such as tox clear the environment.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 use afield_link::contain::DESCRIPTION_PATH;
 use afield_link::devices::Gpus;
 use afield_link::ports::Ports;
+use afield_text::shown_path;
 use afield_view::CONFINED_VARIABLE;
 use serde::{Deserialize, Serialize};
 
+use super::contain::Container;
+use super::plan::Plan;
 use super::resources;
 use crate::cli::{Run, ViewOptions};
+use crate::config::Source;
 use crate::config::node_directories::target_of;
 use crate::failure::{Failure, about};
+use crate::project::{self, Approval, ProjectFile};
 
 #[derive(Serialize, Deserialize)]
 struct Description {
     node: String,
     options: BTreeSet<String>,
+    /// The paths at which the job has volumes or other directories of the node.
+    directories: Vec<OsString>,
+    /// Whether the job has asked for no node, so that home's build directories are the right ones.
+    is_at_home: bool,
 }
 
-/// Describes a contained job that starts on `node`, which has the `saved` directories.
-pub fn describe(node: &str, saved: &[String], view: &ViewOptions, ports: &Ports) -> Result<Vec<u8>, Failure> {
+impl Description {
+    fn read() -> Result<Self, Failure> {
+        std::fs::read(DESCRIPTION_PATH)
+            .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
+            .map_err(about(DESCRIPTION_PATH))
+    }
+}
+
+/// Describes a job that starts in a `container` on `node`.
+pub(super) fn describe(plan: &Plan, container: &Container, node: &str) -> Result<Vec<u8>, Failure> {
+    let (saved, on) = (plan.settings.saved_directories(node), &plan.settings.on);
+    let view = ViewOptions {
+        private_tmp: container.is_apart,
+        ..plan.layers.clone()
+    };
+    let directories = resources::requested(&view.resources, saved)?.directories;
+
     let description = Description {
         node: node.to_owned(),
-        options: demands(view, ports, saved)?,
+        options: demands(&view, &container.ports, saved)?,
+        directories: directories.into_iter().map(|it| it.target).collect(),
+        is_at_home: node == "embedded" && (on.value == "home" || on.source == Source::Default),
     };
     serde_json::to_vec(&description).map_err(Failure::internal)
 }
@@ -53,9 +80,7 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
         };
     }
 
-    let job: Description = std::fs::read(DESCRIPTION_PATH)
-        .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-        .map_err(about(DESCRIPTION_PATH))?;
+    let job = Description::read()?;
     let is_other =
         |on: &&String| **on != job.node && !on.split(',').any(|name| name == "any" || name == job.node);
     if let Some(other) = arguments.on.as_ref().filter(is_other) {
@@ -67,11 +92,64 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
 
     let mut wanted = demands(&arguments.view, &arguments.contain.ports(), &[])?;
     wanted.extend(has_checkpoints.then(|| "--checkpoint-every".to_owned()));
-    match wanted.difference(&job.options).last() {
-        Some(option) => Err(Failure::internal(format!(
+    if let Some(option) = wanted.difference(&job.options).last() {
+        return Err(Failure::internal(format!(
             "this command is part of a contained job that lacks `{option}`: give that to the outer `afield run`, or run this one from home"
+        )));
+    }
+
+    let Some(directory) = std::env::current_dir().ok().filter(|_| !arguments.no_project) else {
+        return Ok(());
+    };
+    match MissingVolume::find(&directory)? {
+        Some(missing) if missing.is_approved()? => Err(Failure::internal(format!(
+            "this command is part of a contained job that lacks {missing}: run it from home, or start the outer job in {}; \
+             to use home's directory instead, add --no-project",
+            shown_path(missing.project())
         ))),
-        None => Ok(()),
+        _ => Ok(()),
+    }
+}
+
+/// A volume that a project's file names, and that the container of this process lacks.
+pub struct MissingVolume {
+    file: ProjectFile,
+    entry: PathBuf,
+}
+
+impl MissingVolume {
+    /// Returns the first one of the project that has `directory`. This only compares paths, so the file need not be approved.
+    pub fn find(directory: &Path) -> Result<Option<Self>, Failure> {
+        let job = Description::read()?;
+        if job.is_at_home || project::is_ignored()? {
+            return Ok(None);
+        }
+
+        // A file that is unreadable or invalid gives no job any volumes.
+        let file = ProjectFile::find(directory).unwrap_or(None);
+        let Some((project, file)) = file.and_then(|file| Some((file.parse().ok()?, file))) else {
+            return Ok(None);
+        };
+
+        let is_present = |path: &PathBuf| job.directories.iter().any(|it| path.starts_with(it));
+        let mut entries = project.volumes.into_iter().map(toml::Spanned::into_inner);
+        let entry = entries.find(|entry| file.locate(entry, false).is_some_and(|path| !is_present(&path)));
+        Ok(entry.map(|entry| Self { file, entry }))
+    }
+
+    pub fn is_approved(&self) -> Result<bool, Failure> {
+        Ok(self.file.approval_without_settings()? == Approval::Valid)
+    }
+
+    pub fn project(&self) -> &Path {
+        &self.file.root
+    }
+}
+
+impl std::fmt::Display for MissingVolume {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let entry = shown_path(&self.entry);
+        write!(formatter, "the volume `{entry}` of {}", self.file.name())
     }
 }
 

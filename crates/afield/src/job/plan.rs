@@ -81,7 +81,10 @@ pub fn plan(
     let mut layers = arguments.view.clone();
     layers.private_tmp |= added.private_tmp;
     layers.resources.node_volume.extend_from_slice(&added.volumes);
-    let container = Container::of(&arguments.contain, added.container.clone())?;
+    let container = Container::of(&arguments.contain, added.container.clone())?.map(|container| Container {
+        is_apart: arguments.view.private_tmp || settings.layers.private_tmp,
+        ..container
+    });
 
     let (queue, retries) = (arguments.priority_in_queue(), arguments.retry.unwrap_or(0));
     let has_checkpoints = arguments.periodic.checkpoint_every.is_some();

@@ -15,7 +15,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -33,7 +32,6 @@ use super::contain::Container;
 use super::facts::{Facts, Found, Whereabouts};
 use super::{resources, view};
 use crate::cli::Run;
-use crate::config::node_directories::target_of;
 use crate::config::ports::Publish;
 use crate::config::{Settings, Source, absolute};
 use crate::failure::Failure;
@@ -61,11 +59,12 @@ pub struct Notices {
 }
 
 impl Notices {
-    /// Prints the warnings, and the new notes about `project`, if that is given.
-    pub fn print(self, project: Option<&Found>, settings: &Settings) {
+    /// Prints the warnings, and the new notes about `project`, if that is given. A shell, which may last all day, gets all notes.
+    pub fn print(self, project: Option<&Found>, settings: &Settings, is_shell: bool) {
         self.warnings.iter().for_each(print_notice);
         if let Some(name) = project.map(|found| found.file.name()) {
-            for text in NoticeHistory::new(&settings.state).news(&name, self.notes) {
+            let news = NoticeHistory::new(&settings.state).news(&name, self.notes.clone());
+            for text in if is_shell { self.notes } else { news } {
                 print_notice(format!("{name}: {text}"));
             }
         }
@@ -200,21 +199,16 @@ impl Merger<'_> {
         true
     }
 
-    /// Returns the absolute path of an entry, which need not exist. The approval does not cover symbolic links, which a `git pull`
-    /// can add.
     fn locate(&mut self, entry: &Path, may_be_file: bool) -> Option<PathBuf> {
-        let path = path_of(&self.file.root, entry);
-        let target = target_of(&path);
-        let is_usable = may_be_directory(&path) || may_be_file && path.is_file();
-        if target != path || !is_usable {
+        let target = self.file.locate(entry, may_be_file);
+        if target.is_none() {
             self.note(format!(
                 "`{}` is left out: its path has a symbolic link, or it is not a directory{}",
                 entry.display(),
                 if may_be_file { " or a regular file" } else { "" }
             ));
-            return None;
         }
-        Some(target)
+        target
     }
 
     fn volumes(&mut self, project: &Project) -> Result<(Vec<PathBuf>, Vec<Selection>), Failure> {
@@ -313,6 +307,7 @@ impl Merger<'_> {
         Ok((project.contain != Contain::No).then(|| Container {
             project: (project.contain == Contain::Project).then(|| self.file.root.clone()),
             ports,
+            ..Container::default()
         }))
     }
 
@@ -329,9 +324,4 @@ impl Merger<'_> {
             .all(|grant| grant.network);
         Ok(is_granted && !self.run.view.no_network && !settings.layers.no_network)
     }
-}
-
-fn may_be_directory(path: &Path) -> bool {
-    path.metadata()
-        .map_or_else(|error| error.kind() == ErrorKind::NotFound, |file| file.is_dir())
 }

@@ -134,10 +134,8 @@ fn job(
     git::cross_mount_points(&view.resources);
 
     let description = describe(plan, &node.name)?;
-    let mut containment = (plan.container.as_ref()).map(|it| it.containment(&mut view, description));
-    if let Some(containment) = &mut containment {
-        containment.started_in = plan.project.clone().map(Into::into);
-    }
+    let containment =
+        (plan.container.as_ref()).map(|it| it.containment(&mut view, plan.project.as_deref(), description));
     let has_checkpoints = plan.periodic.checkpoint_every.is_some();
     // These are the options that the job would accept in addition to its own.
     let remedies = Remedies {
@@ -179,11 +177,9 @@ fn job(
 
 /// Describes a contained job on `node` to the commands within it.
 fn describe(plan: &Plan, node: &str) -> Result<Vec<u8>, Failure> {
-    let saved = plan.settings.saved_directories(node);
-    let describe = |ports| nested::describe(node, saved, &plan.layers, ports);
     plan.container
         .as_ref()
-        .map_or(Ok(Vec::new()), |it| describe(&it.ports))
+        .map_or(Ok(Vec::new()), |it| nested::describe(plan, it, node))
 }
 
 /// Starts `job` on its node, or wherever a failure sends it instead.

@@ -3,6 +3,7 @@
 //! The file may come from anyone, so a job parses only the very bytes whose hash the user has [approved](super::approvals).
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -233,6 +234,17 @@ impl ProjectFile {
 
     pub fn path(&self) -> PathBuf {
         self.root.join(NAME)
+    }
+
+    /// Returns the absolute path of an entry, which need not exist, if jobs use it. The approval does not cover symbolic links, which
+    /// a `git pull` can add.
+    pub fn locate(&self, entry: &Path, may_be_file: bool) -> Option<PathBuf> {
+        let path = path_of(&self.root, entry);
+        let is_usable = path.metadata().map_or_else(
+            |error| error.kind() == ErrorKind::NotFound,
+            |file| file.is_dir() || may_be_file && file.is_file(),
+        );
+        Some(target_of(&path)).filter(|target| *target == path && is_usable)
     }
 
     /// Returns the path for messages.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_context::threads;
+use afield_devices::{Loan, Marks};
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::{drain_requests, mapped};
 use afield_guests::contained::{Channel, FromInit, Job, ToInit};
@@ -18,6 +19,7 @@ use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_intercept::SupervisorState;
 use afield_intercept::members::MemberCalls;
 use afield_intercept::refused_ports::RefusedPorts;
+use afield_link::contain::SHARED_VOLUME_RISK;
 use afield_link::deferred::Scope;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
@@ -52,6 +54,8 @@ struct Monitor {
     relay: Pid,
     /// Set while the job has members in a project's container.
     membership: Option<Membership>,
+    /// Set while the job has members.
+    marks: Option<Marks>,
     listener: Arc<Listener>,
     refused_ports: Arc<RefusedPorts>,
     /// The handles of the job's inherited descriptors.
@@ -70,11 +74,12 @@ struct Monitor {
 pub(crate) fn start(
     supervisor: &Arc<SupervisorState>,
     files: &Arc<FuseServer>,
-    (spawn, inherited): (&Spawn, HashSet<u64>),
+    (spawn, inherited, loan): (&Spawn, HashSet<u64>, &Loan),
     (channel, joined): (Channel<ToInit, FromInit>, Option<(Membership, OwnedFd)>),
     (limits, quota): (&Limits, &Quota),
 ) -> io::Result<()> {
     PausePoint::SessionContain.reach();
+    let marks = mark_volumes(supervisor, spawn, loan)?;
     let mut memory_mounts = Vec::new();
     let received = loop {
         match channel.receive_with()? {
@@ -119,6 +124,7 @@ pub(crate) fn start(
         job: Arc::clone(&job),
         relay: spawn.pid,
         membership,
+        marks,
         listener: Arc::clone(&listener),
         refused_ports: RefusedPorts::new(&supervisor.context, spawn.pid, init),
         inherited,
@@ -158,6 +164,30 @@ pub(crate) fn start(
         debug!("the init of job {} has ended: {error}", monitor.relay);
     })
     .map(drop)
+}
+
+/// Also warns a project's job of a container that its agent does not know.
+fn mark_volumes(supervisor: &SupervisorState, spawn: &Spawn, loan: &Loan) -> io::Result<Option<Marks>> {
+    let Some(containment) = &spawn.containment else {
+        return Ok(None);
+    };
+    let marks = Marks::set(loan, &containment.marks);
+
+    let text = match &marks {
+        Ok(marks) => marks.shared.as_ref().map(|volume| {
+            format!(
+                "this job shares the volume {} with another container, which is from before a restart of home, from another agent, \
+                 or under another name of this node. {SHARED_VOLUME_RISK}. See `afield ps` and `afield stop`",
+                volume.display()
+            )
+        }),
+        Err(error) => Some(format!("cannot tell whether another container uses this job's volumes: {error}")),
+    };
+    if let Some(text) = text.filter(|_| containment.started_in.is_some()) {
+        let home = &supervisor.context.home;
+        home.notice(spawn.pid, text).map_err(io::Error::other)?;
+    }
+    Ok(marks.ok())
 }
 
 /// Lists the mounts so that each follows its parent, and one that covers its parent follows that one's other children.
@@ -230,6 +260,18 @@ impl Monitor {
                 let home = &self.supervisor.context.home;
                 home.ports(relay, report).map_err(io::Error::other)
             }
+            FromInit::Bound(pair) => {
+                self.job.published.lock().push(pair);
+                Ok(())
+            }
+            FromInit::Unbound(pair) => {
+                // The same pair may already have been bound again.
+                let mut published = self.job.published.lock();
+                if let Some(index) = published.iter().position(|other| *other == pair) {
+                    published.remove(index);
+                }
+                Ok(())
+            }
             FromInit::Exited(status) => {
                 self.refused_ports.flush();
                 afield_context::receipts::note_exit(&self.supervisor.context, relay, status);
@@ -292,6 +334,7 @@ impl Monitor {
         let end = move |tracer: &mut Tracer| tracer.end_relay(relay, outcome);
         let Some(heir) = heir else {
             self.has_finished = true;
+            drop(self.marks.take());
             return in_tracer(&self.supervisor, end);
         };
 

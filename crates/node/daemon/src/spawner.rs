@@ -472,7 +472,7 @@ impl Spawner {
         match ours.read(&mut tag) {
             Ok(0) => {
                 if let Some(channel) = contained {
-                    let job = (spawn, handles_of(&spawn.descriptors));
+                    let job = (spawn, handles_of(&spawn.descriptors), &*self.sandbox.loan());
                     crate::contained::start(
                         &self.supervisor,
                         &self.files,

@@ -1,19 +1,25 @@
 //! System calls for which rustix has no wrapper.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 /// Calls `fcntl` with `F_GETLK` or `F_SETLK` for the byte at `offset`. Returns the `l_type` field of the
 /// `struct flock` after the call.
 pub(crate) fn record_lock(file: &OwnedFd, command: i32, kind: i32, offset: i64) -> io::Result<i32> {
+    range_lock(file, command, kind, offset..offset + 1)
+}
+
+/// Like [`record_lock`], for a `range` that is not empty, and also with the commands for open file descriptions.
+pub(crate) fn range_lock(file: &OwnedFd, command: i32, kind: i32, range: Range<i64>) -> io::Result<i32> {
     let mut lock = libc::flock {
         l_type: kind as i16,
         l_whence: libc::SEEK_SET as i16,
-        l_start: offset,
-        l_len: 1,
+        l_start: range.start,
+        l_len: range.end - range.start,
         l_pid: 0,
     };
-    // SAFETY: both commands access only the record, which outlives the call.
+    // SAFETY: these commands access only the record, which outlives the call.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
         0 => Ok(lock.l_type.into()),
         _ => Err(io::Error::last_os_error()),

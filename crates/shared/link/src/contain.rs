@@ -29,9 +29,14 @@ pub const DESCRIPTION_PATH: &str = "/.afield/job";
 pub struct Containment {
     /// Set if the job shares its container with the project's other jobs.
     pub project: Option<Project>,
+    /// Whether the job has asked for a `/tmp` that no other job has.
+    pub is_apart: bool,
     pub ports: crate::ports::Ports,
-    /// Set if the job has its own `/tmp`. Lists the entries of home's that stay visible.
+    /// Set if the container has its own `/tmp`. Lists the entries of home's that stay visible.
     pub private_tmp: Option<Vec<OsString>>,
+    /// The path below that `/tmp` which leads to home's ssh-agent.
+    pub ssh_agent: Option<OsString>,
+    pub marks: SessionMarks,
     /// Whether temporary files may hold the plaintext of `--encrypt`, and so must stay off the node's disk.
     pub has_secrets: bool,
     /// For a confined job, a digest of its rights. It finds only the files that jobs with the same digest have left.
@@ -62,6 +67,18 @@ pub struct Project {
     pub digest: u128,
 }
 
+/// The numbers with which sessions mark the volumes that their containers use. The agent sets them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionMarks {
+    pub own: u32,
+    /// Those of the agent's sessions with the node. The node reports the containers of any other.
+    pub known: Vec<u32>,
+}
+
+/// Ends a message about a volume that two containers use.
+pub const SHARED_VOLUME_RISK: &str =
+    "Pid files exclude nobody across containers, so do not run the same server in both";
+
 /// The processes of a contained job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobMembers {
@@ -79,6 +96,8 @@ pub struct JobMember {
     pub command: String,
     /// The TCP ports on which it listens.
     pub ports: Vec<u16>,
+    /// Home's ports that lead to those.
+    pub published: Vec<crate::ports::PortPair>,
 }
 
 /// The state of home's terminal when the job starts.

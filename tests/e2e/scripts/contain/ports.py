@@ -1,5 +1,5 @@
 """Uses a contained job's ports from home: ports.py SCENARIO NODE. The job runs this file too, and evaluates its input."""
-import os, socket, subprocess, sys, threading, time
+import json, os, socket, subprocess, sys, threading, time
 
 LOOPBACK = "127.0.0.1"
 servers = {}
@@ -54,10 +54,10 @@ def spawn(port, before="", after="", **options):
     assert child.stdout.readline() == b"\n"
 
 
-def fetch(port):
+def fetch(port, host=LOOPBACK):
     """Returns the server's name, or None if the connection is refused."""
     try:
-        with socket.create_connection((LOOPBACK, port)) as client:
+        with socket.create_connection((host, port)) as client:
             return client.makefile().read()
     except ConnectionRefusedError:
         return None
@@ -77,9 +77,9 @@ def free_ports(count):
     return [it.getsockname()[1] for it in sockets]
 
 
-def approve(*lines):
+def approve(*lines, contain="true"):
     with open("afield.toml", "w") as file:
-        print("contain = true", *lines, sep="\n", file=file)
+        print(f"contain = {contain}", *lines, sep="\n", file=file)
     subprocess.run(["afield", "init", "--approve"], check=True, stdout=subprocess.DEVNULL)
 
 
@@ -195,6 +195,52 @@ def automatic():
     assert announced(named) != named and fetch(named) is None
     job.end()
     assert fetch(substitute) is None
+
+
+def listing():
+    outer, second, inner, unused = free_ports(4)
+    taken = listen(name="home")
+    approve("publish = 'auto'", contain="'project'")
+
+    def ps(*options):
+        return subprocess.run(["afield", "ps", *options], check=True, capture_output=True, text=True).stdout
+
+    def published():
+        members = [member for job in json.loads(ps("--json")) for member in job["processes"] or []]
+        return {(pair["home"], pair["job"]) for member in members for pair in member["published"]}
+
+    # The option of one job also leads to another's server.
+    other, job = Job(f"--publish={outer}:{inner}", f"--publish={unused}"), Job("--no-project", "--contain")
+    job(f"listen({inner})")
+    assert not published()
+    job.end()
+    job = Job(f"--publish={second}:{inner}")
+    job(f"listen({inner}), listen({taken})")
+    substitute = int(job.message(f"port {taken} is published").rsplit(":")[-1])
+    until(lambda: published() == {(outer, inner), (second, inner), (substitute, taken)})
+    until(lambda: f"[port {taken}, home's port {substitute}]" in ps())
+
+    other.end()
+    until(lambda: published() == {(second, inner), (substitute, taken)})
+    job.end()
+
+
+def ipv6():
+    fixed, automatic, taken = free_ports(3)
+    listen(taken, "::1", "home")
+    job = Job("--contain", "--publish=auto", f"--publish={fixed}")
+    job(f"listen({fixed}), listen({automatic}, '::1'), listen({taken}, '::1')")
+    substitute = int(job.message(f"port {taken} is published").rsplit(":")[-1])
+    assert (fetch(taken, "::1"), fetch(taken)) == ("home", None)
+    for port in fixed, automatic, substitute:
+        assert (fetch(port), fetch(port, "::1")) == ("job", "job")
+    job(f"close({automatic})")
+    until(lambda: fetch(automatic, "::1") is None)
+    job.end()
+
+    command = ["afield", "run", "--on", sys.argv[2], "--contain", f"--publish={taken}", "true"]
+    refused = subprocess.run(command, capture_output=True, text=True)
+    assert refused.returncode == 125 and "in use" in refused.stderr, refused
 
 
 def daemons():

@@ -132,9 +132,96 @@ unequal() {
     stop
 }
 
+shared_tmp() {
+    configure 'private_tmp = true'
+    local name=/tmp/afield-shared-$$
+    stay first
+    run sh -c "echo 1 > $name"
+    mkdir below
+    equal "$(cd below; run sh -c "uname -n; echo \$TMPDIR; cat $name" 2>&1 | xargs)" "$(cut -d' ' -f1 first) /tmp 1"
+    test ! -e $name
+    run --private-tmp test ! -e $name
+    fails 125 'lacks `--private-tmp`' run afield run --private-tmp true
+
+    configure
+    fails 0 'private_tmp. in afield.toml has changed' run test ! -e $name
+    stop
+}
+
+ssh_agent() {
+    configure 'private_tmp = true'
+    local place=$(mktemp -d /tmp/ssh-XXXXXXXX) agents=()
+    ssh-keygen -q -t ed25519 -N '' -C mine -f key
+    for name in other agent; do
+        export SSH_AUTH_SOCK=$place/$name
+        ssh-agent -D -a $SSH_AUTH_SOCK > /dev/null & agents+=($!)
+        await ssh-add -q key
+    done
+
+    equal "$(run ssh-add -L)" "$(< key.pub)"
+    ln -s $SSH_AUTH_SOCK link
+    equal "$(SSH_AUTH_SOCK=$PWD/link run ssh-add -L)" "$(< key.pub)"
+    fails 2 'Error connecting' run env SSH_AUTH_SOCK=$place/other ssh-add -L
+    for option in --private-tmp --no-network '--hide key'; do fails 2 'Error connecting' run $option ssh-add -L; done
+
+    # What an earlier job has left in /tmp leads nowhere.
+    SSH_AUTH_SOCK= fails 2 'Error connecting' run env SSH_AUTH_SOCK=$place/agent ssh-add -L
+    kill ${agents[@]}; wait; rm -r $place
+}
+
+shared_volume() {
+    export HOME=$PWD/user
+    mkdir -p user/.cache secret other
+    local volumes='volumes = ["build", "~/.cache/all"]'
+    warns() { for _ in 1 2; do fails 0 "shares the volume .*$1" run --quiet "${@:2}" true; done; }
+    configure "$volumes"
+    stay first
+    equal "$(run true 2>&1)" ''
+
+    warns "/build with .* because --private-tmp .*afield stop $job" --private-tmp
+    warns 'because they differ in --read-only' --hide secret
+    warns 'because only one of them has --no-network' --no-network
+    warns 'because their volumes' --node-volume more
+    warns 'because this job does not use' --no-project --contain --node-volume build
+    (cd other; configure "$volumes"; warns "/all with .* because that one belongs to the project ${PWD%/*}\\.")
+    (cd other; configure 'volumes = ["build"]'; equal "$(run true 2>&1)" '')
+
+    # The container that has the second job does not silence the later ones.
+    stay second --no-network 2> /dev/null
+    warns '--no-network' --no-network
+    warns '--no-network'
+    afield stop $job; ends_with 143 $job
+
+    mkdir -m 700 run
+    (export AFIELD_RUNTIME_DIR=$PWD/run; warns 'from another agent'; afield agent stop)
+
+    printf '%s\n' 'contain = true' "$volumes" > afield.toml; afield init --approve > /dev/null
+    warns 'because each job gets its own'
+    stop
+    equal "$(run true 2>&1)" ''
+}
+
+nested_in_another_project() {
+    mkdir -p other/build other/below unapproved
+    (cd other; configure 'volumes = ["build"]')
+    cp other/afield.toml unapproved
+    configure 'volumes = ["build"]'
+
+    run afield run true
+    fails 125 "lacks the volume .build. of $PWD/other/afield.toml.*--no-project" run env -C other/below afield run touch ran
+    test ! -e other/below/ran
+    fails 125 'lacks the volume' run --no-project --contain afield run true
+    run env -C other afield run --no-project true
+    run env -C other AFIELD_NO_PROJECT=1 afield run true
+    run env -C unapproved afield run true
+
+    # Without a node, the file applies to neither job.
+    afield run --contain afield run true
+}
+
 other_groups() {
     stay first
-    fails 0 'other options or rights' setpriv --groups 12345 afield run --on $node sh -c "[ \$(uname -n) != $(cut -d' ' -f1 first) ]"
+    fails 0 'because their user, groups or capabilities differ' setpriv --groups 12345 afield run --on $node sh -c "[ \$(uname -n) != $(cut -d' ' -f1 first) ]"
     stop
 }
 

@@ -209,7 +209,8 @@ concurrent() {
     approve '"v/*.h"'
     in_volume 'echo whole > a.h'
     hold 'exec 3> a.h; echo head >&3' 'echo tail >&3'
-    silent in_volume 'echo 1 > b.h'
+    says 'shares the volume' in_volume 'echo 1 > b.h'
+    expect "$(wc -l < "$said")" 1
     expect "$(cat v/a.h v/b.h)" $'whole\n1'
     release
     expect "$(< v/a.h)" $'head\ntail'
@@ -225,7 +226,7 @@ concurrent() {
         for pid in $pids; do wait $pid; done
         expect "$(cat v/[c-f].h | xargs)" "$round $round $round $round"
     done
-    expect "$(< "$top/errors")" ''
+    expect "$(grep -v 'shares the volume' "$top/errors")" ''
 }
 
 editor() {

@@ -22,6 +22,11 @@ modes! {
     those_of_the_file_follow_the_server: |mode| scenario(mode, "on_demand");
     each_side_can_have_its_own_number: |mode| scenario(mode, "options");
     auto_publishes_each_server: |mode| scenario(mode, "automatic");
+    ps_shows_homes_ports: |mode| scenario(mode, "listing");
+    both_loopback_addresses_are_published: |mode| {
+        require(&["/proc/net/if_inet6"]);
+        scenario(mode, "ipv6");
+    };
     auto_publishes_no_daemon: |mode| scenario(mode, "daemons");
     a_refusal_names_the_option_once: |mode| scenario(mode, "hint");
     a_restricted_node_gets_only_named_ports [remote];

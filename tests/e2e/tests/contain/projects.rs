@@ -1,6 +1,6 @@
 //! Jobs that share their project's container.
 
-use afield_e2e::{Arena, Mode, modes, require, script};
+use afield_e2e::{Arena, Mode, modes, require, script, until};
 
 /// Runs a function of `projects.sh`.
 fn scenario(mode: Mode, function: &str) {
@@ -29,6 +29,12 @@ modes! {
     a_tmpdir_in_memory_is_copied [remote]: |mode| scenario(mode, "tmpdir_in_memory");
     each_job_has_its_own_terminal: |mode| scenario(mode, "terminals");
     only_equal_jobs_join: |mode| scenario(mode, "unequal");
+    a_private_tmp_is_shared [everywhere]: |mode| scenario(mode, "shared_tmp");
+    a_private_tmp_shows_only_the_ssh_agent: |mode| {
+        require(&["ssh-agent"]);
+        scenario(mode, "ssh_agent");
+    };
+    a_job_joins_although_the_network_is_down [remote];
     other_groups_get_another_container [root]: |mode| scenario(mode, "other_groups");
     each_job_has_its_own_ports [remote]: |mode| scenario(mode, "ports");
     a_stopped_job_carries_no_datagrams_of_others [remote]: |mode| scenario(mode, "datagrams");
@@ -56,4 +62,57 @@ fn a_language_server_sees_the_volumes() {
 #[test]
 fn jobs_join_although_home_has_changed_the_directory_behind_a_volume() {
     scenario(Mode::EMBEDDED, "changes_behind_a_volume");
+}
+
+#[test]
+fn each_job_says_why_it_shares_a_volume_with_another_container() {
+    scenario(Mode::EMBEDDED, "shared_volume");
+}
+
+#[test]
+fn a_nested_job_fails_without_its_projects_volume() {
+    scenario(Mode::EMBEDDED, "nested_in_another_project");
+}
+
+#[test]
+fn a_restricted_node_does_not_reach_the_ssh_agent() {
+    let script = r#"
+        printf '%s\n' 'contain = "project"' 'private_tmp = true' > afield.toml; afield init --approve
+        place=$(mktemp -d /tmp/ssh-XXXXXXXX); export SSH_AUTH_SOCK=$place/agent
+        ssh-agent -D -a $SSH_AUTH_SOCK > /dev/null & await test -S $SSH_AUTH_SOCK
+        fails 'No such file' afield run --on node ssh-add -L
+        kill $!; wait; rm -r $place"#;
+    crate::common::restricted::check(&["ssh-agent"], script);
+}
+
+fn a_job_joins_although_the_network_is_down(mode: Mode) {
+    let mut arena = Arena::new(mode);
+    arena.set_grace("120");
+    arena.start_node();
+    arena.output("echo 'contain = \"project\"' > afield.toml; afield init --approve");
+    let start =
+        |script: &str| arena.start(&arena.bash(&format!("exec afield run --on node sh -c '{script}'")));
+
+    let mut server = start("uname -n > host; echo ready; exec sleep 1000");
+    server.until_output("ready");
+    arena.set_network_up(false);
+
+    // The first asks the silent node, and the second finds the link down.
+    let jobs = [(); 2].map(|()| {
+        let job = start("test $(uname -n) = $(cat host)");
+        until("the job's admission", || {
+            let all = arena.json(&["ps", "--json"]);
+            all.as_array()?
+                .iter()
+                .any(|it| it["pid"] == job.pid())
+                .then_some(())
+        });
+        job
+    });
+    arena.set_network_up(true);
+    jobs.into_iter().for_each(|job| job.wait().expect_exit(0));
+
+    arena.output("afield stop");
+    server.wait().expect_signal(libc::SIGTERM);
+    arena.expect_clean();
 }

@@ -119,7 +119,11 @@ pub(super) fn member_lines(process: &Process, lines_max: usize) -> Vec<String> {
     }
 
     let mut lines = Vec::from_iter(shown.iter().map(|member| {
-        let ports = member.ports.iter().map(|port| format!("[port {port}] "));
+        let ports = member.ports.iter().map(|port| {
+            let published = member.published.iter().filter(|pair| pair.job == *port);
+            let at_home = published.map(|pair| format!(", home's port {}", pair.home));
+            format!("[port {port}{}] ", String::from_iter(at_home))
+        });
         format!("- {} {}{}", member.pid, String::from_iter(ports), member.command)
     }));
     if total > shown.len() {

@@ -61,7 +61,7 @@ fn describe(plan: &Plan) -> String {
     let mut words = vec![format!("on {}", plan.settings.on.value)];
     words.extend(plan.picks_node.then(|| "picked".to_owned()));
     words.extend(plan.queue.map(|priority| format!("queued {priority}")));
-    if let Some(Container { project, ports }) = &plan.container {
+    if let Some(Container { project, ports, .. }) = &plan.container {
         words.push(if project.is_some() { "shared" } else { "contained" }.to_owned());
         words.extend(ports.at_home.iter().map(|pair| format!("port {pair}")));
     }

@@ -12,6 +12,7 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use afield_link::secure::files::{self, FileError, OthersAccess};
+use afield_linux::xdg::Base;
 
 use super::worktree::Checkout;
 use super::{Approval, ProjectFile};
@@ -24,6 +25,12 @@ const APPROVALS: &str = "approved_projects";
 impl ProjectFile {
     pub fn approval(&self, settings: &Settings) -> Result<Approval, FileError> {
         self.approval_in(&settings.folder.join(APPROVALS))
+    }
+
+    /// Like [`approval`](Self::approval), for a command within a job, which may be unable to read the settings.
+    pub fn approval_without_settings(&self) -> Result<Approval, FileError> {
+        let folder = Base::Config.own_directory(&|name| std::env::var_os(name));
+        self.approval_in(&folder.join(APPROVALS))
     }
 
     /// For a `directory` that has no file, returns an empty one in the nearest place that has an approval. A checkout of an older

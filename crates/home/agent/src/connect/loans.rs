@@ -156,7 +156,10 @@ impl Connections {
             .retain(|number| *number != session.link.number());
         self.tell_main_thread(MainRequest::ViewInUse);
 
-        let renewal = session.export.renew_loan(view, || is_vacant(session));
+        let is_connected = session.outages.contact().is_connected();
+        let renewal = session
+            .export
+            .renew_loan(view, || is_vacant(session), is_connected);
         renewal.unwrap_or_else(|error| {
             tracing::debug!(node = session.link.name(), "cannot renew the loan: {error}");
             false

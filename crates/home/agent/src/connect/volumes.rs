@@ -78,7 +78,11 @@ pub(super) fn choose(request: &RunRequest, sessions: &[Arc<Session>], starting: 
         let is_claimed = |session: &Session| starting.iter().any(|job| job.uses(session));
         sessions.iter().filter(move |session| !is_claimed(session))
     };
-    let with_same = || unclaimed().find(|session| session.export.resources().directories == own.directories);
+    // If two have them, the project's container is in the one that has jobs.
+    let with_same = || {
+        let same = unclaimed().filter(|session| session.export.resources().directories == own.directories);
+        same.min_by_key(|session| is_vacant(session))
+    };
     // The writes of a killed job may still end the session.
     let vacant = || unclaimed().find(|session| is_vacant(session) && session.deaths.drains().count() == 0);
 

@@ -70,6 +70,7 @@ pub(crate) struct Listener {
     pub stop_clients: Mutex<Vec<UnixStream>>,
     /// Number of clients being served.
     clients: AtomicUsize,
+    projects: projects::Projects,
     started_ms: u64,
 }
 
@@ -83,6 +84,7 @@ impl Listener {
             coordination_usage: Arc::default(),
             stop_clients: Mutex::default(),
             clients: AtomicUsize::new(0),
+            projects: Default::default(),
             started_ms: now_ms(),
         }
     }
@@ -502,7 +504,7 @@ impl Listener {
             .connections
             .claim_private_tmp(&mut request, journal.is_some());
         let _starting = self.connections.begin_loan(&mut request);
-        let (place, spawn) = (&request.place, &request.spawn);
+        let spawn = &request.spawn;
         let client = Client::of_job(channel.as_fd());
         match self.connections.session_for(
             &request,
@@ -554,6 +556,9 @@ impl Listener {
 
                 if let Some(containment) = &mut request.spawn.containment {
                     containment.confinement = session.export.view().digest_of_rights();
+                    containment
+                        .ssh_agent
+                        .take_if(|_| containment.confinement.is_some());
                     if session.export.view().is_restricted()
                         && std::mem::take(&mut containment.ports.is_automatic)
                     {
@@ -563,15 +568,13 @@ impl Listener {
                 }
 
                 let job = Job::new(pid, supervisor);
-                match projects::admit(
-                    &job,
-                    &mut request.spawn,
-                    &request.view,
-                    &session,
-                    &self.sessions(),
-                ) {
-                    Ok(notice) => notice.map_or(Ok(()), |text| tell(ToDeputy::Notice(text)))?,
+                let sessions = &self.connections.sessions;
+                let mut admission = match self.projects.admit(&job, &mut request, &session, sessions) {
+                    Ok(admission) => admission,
                     Err(error) => return refuse(format!("cannot read the job's user and groups: {error}")),
+                };
+                if let Some(text) = admission.as_mut().and_then(|it| it.notice.take()) {
+                    tell(ToDeputy::Notice(text))?;
                 }
                 if let Some(project) =
                     (request.spawn.containment.as_ref()).and_then(|it| it.started_in.as_ref())
@@ -588,7 +591,7 @@ impl Listener {
                     request.spawn.devices.get_or_insert_default();
                 }
 
-                if request.wants_advice && !matches!(place, Place::Embedded) {
+                if request.wants_advice && request.place != Place::Embedded {
                     job.announces_move.store(true, Ordering::Relaxed);
                     advice::watch(
                         &session,

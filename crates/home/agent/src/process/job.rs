@@ -21,6 +21,7 @@ use super::copies::Copies;
 use super::refusals::Refusals;
 use super::servers::ServerUse;
 use super::supervisor::Supervisor;
+use super::tenant::Tenant;
 use crate::stats::now_ms;
 use crate::stats::waits::Waits;
 
@@ -54,6 +55,8 @@ pub struct Job {
     pub(crate) started_in: OnceLock<std::ffi::OsString>,
     /// Set if it shares its container with the project's other jobs.
     pub(crate) project: OnceLock<afield_link::contain::Project>,
+    /// Set if it is contained or has volumes.
+    pub(crate) tenant: OnceLock<Arc<Tenant>>,
     /// Set if the job can hold the trees that the user names.
     pub(crate) holdings: OnceLock<Holdings>,
     /// Whether it has stopped holding them, because one of its processes has moved home.
@@ -117,6 +120,7 @@ impl Job {
             cut_short: OnceLock::new(),
             started_in: OnceLock::new(),
             project: OnceLock::new(),
+            tenant: OnceLock::new(),
             holdings: OnceLock::new(),
             has_returned_trees: AtomicBool::new(false),
             departed: Mutex::default(),

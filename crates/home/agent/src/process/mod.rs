@@ -17,4 +17,5 @@ pub(crate) mod runner;
 pub(crate) mod servers;
 pub(crate) mod status;
 pub(crate) mod supervisor;
+pub(crate) mod tenant;
 pub(crate) mod undo;

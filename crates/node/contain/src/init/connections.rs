@@ -248,7 +248,11 @@ fn connect_by_path(
     let Ok(file) = calls::resolve(call, path, OFlags::empty()) else {
         return EXECUTE;
     };
-    if init.mounts.type_at_home(&file)? != Some(FileType::Socket) || is_bound_on_node(&file)? {
+    let leads_home = match (init.mounts.type_at_home(&file)?, &init.ssh_agent) {
+        (None, Some(placeholder)) => placeholder.is(&file)?,
+        (found, _) => found == Some(FileType::Socket),
+    };
+    if !leads_home || is_bound_on_node(&file)? {
         return EXECUTE;
     }
     calls::require_jobs_user(init, call, "connect to home's named sockets")?;

@@ -19,6 +19,7 @@ mod processes;
 mod publishing;
 mod servers;
 mod services;
+mod ssh_agent;
 mod terminal;
 mod watches;
 
@@ -43,6 +44,7 @@ use self::first::First;
 use self::mounts::Mounts;
 use self::processes::Processes;
 use self::publishing::Publishing;
+use self::ssh_agent::Placeholder;
 use self::watches::Watches;
 use crate::container::{Entry, Ticket};
 use crate::messages::{FromRelay, Stop, ToRelay};
@@ -59,6 +61,7 @@ struct Init {
     ticket: Option<Ticket>,
     listener: Listener,
     mounts: Mounts,
+    ssh_agent: Option<Placeholder>,
     /// Home's host name.
     home_name: Vec<u8>,
     /// The path at home of the terminal that the job's is joined to.
@@ -162,8 +165,8 @@ struct MainLoop {
     processes: Processes,
     /// Set until the job starts.
     first: Option<First>,
-    /// The container's message for the user, until the job starts.
-    notice: Option<String>,
+    /// The messages for the user, until the job starts.
+    notices: Vec<String>,
     phase: Phase,
 }
 
@@ -215,6 +218,11 @@ impl MainLoop {
 
         let (mounts, hidden) = Mounts::create(settings, entry.as_ref())?;
         let (ticket, notice) = entry.map(|entry| (entry.ticket, entry.welcome.notice)).unzip();
+        let mut notices = Vec::from_iter(notice.flatten());
+        let ssh_agent = settings.containment.ssh_agent.as_deref().and_then(|path| {
+            let tell = |errno: &_| notices.push(format!("the container's /tmp hides SSH_AUTH_SOCK: {errno}"));
+            Placeholder::create(path).inspect_err(tell).ok()
+        });
 
         let terminal = settings
             .containment
@@ -240,6 +248,7 @@ impl MainLoop {
             ticket,
             listener: Listener(listener),
             mounts,
+            ssh_agent,
             home_name,
             home_terminal: (settings.containment.relayed_terminal.as_ref()).and_then(|it| it.name.clone()),
         });
@@ -270,7 +279,7 @@ impl MainLoop {
             init,
             processes: Processes::new(first.pid, first.group, terminal),
             first: Some(first),
-            notice: notice.flatten(),
+            notices,
             phase: Phase::Running,
         })
     }
@@ -341,7 +350,7 @@ impl MainLoop {
 
     fn start(&mut self) -> io::Result<()> {
         let first = self.first.take();
-        if let Some(text) = self.notice.take() {
+        for text in std::mem::take(&mut self.notices) {
             self.init.tell_user(text);
         }
         self.init.relay.send(&ToRelay::Start)?;

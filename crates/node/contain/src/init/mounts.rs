@@ -333,11 +333,17 @@ fn keeping_entries(
 
     mount()?;
     for (tree, path) in entries {
-        match FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode) {
-            FileType::Directory => fs::create_dir(&path)?,
-            _ => drop(File::create_new(&path)?),
+        let created = match FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode) {
+            FileType::Directory => fs::create_dir(&path),
+            _ => File::create_new(&path).map(drop),
+        };
+
+        // In a project's `/tmp`, an earlier job has made the mount point, or has put a symbolic link there.
+        match created {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created?,
         }
-        attach(tree, &path)?;
+        mount::move_mount(tree, c"", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
     }
     Ok(())
 }

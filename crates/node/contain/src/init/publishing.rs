@@ -150,7 +150,11 @@ impl State {
             listener: Arc::clone(&listener),
             servers: vec![server],
         };
-        init.spawn(move |init| follow(init, port, &listener))?;
+        let pair = PortPair {
+            home: port,
+            job: job_port,
+        };
+        serve(init, pair, move |init| follow(init, port, &listener))?;
         self.publications.insert(port, publication);
         Ok(port)
     }
@@ -164,7 +168,7 @@ pub(super) fn start(init: &Arc<Init>) -> io::Result<()> {
             io::Error::other(format!("--publish {pair}: {why} at home; choose another port"))
         })?;
 
-        init.spawn(move |_| {
+        serve(init, pair, move |_| {
             // The relay has notified the user if it stops listening.
             while listener.receive().is_ok() {
                 answer(&listener, &LOOPBACKS.map(|ip| SocketAddr::new(ip, pair.job)))?;
@@ -173,6 +177,17 @@ pub(super) fn start(init: &Arc<Init>) -> io::Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Runs `work` on a new thread, and has `afield ps` show the `pair` until that ends.
+fn serve(
+    init: &Arc<Init>,
+    pair: PortPair,
+    work: impl FnOnce(&Init) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    init.report(&FromInit::Bound(pair));
+    init.spawn(move |init| work(init).map(|()| init.report(&FromInit::Unbound(pair))))
+        .inspect_err(|_| init.report(&FromInit::Unbound(pair)))
 }
 
 /// Handles `listen`. Its result never depends on home.

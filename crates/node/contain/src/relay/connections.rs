@@ -1,7 +1,7 @@
 //! Makes and accepts a job's connections at home.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -15,6 +15,9 @@ use super::tasks::{Task, Tasks};
 use crate::init::network::family_of;
 use crate::messages::{Address, Bound, Outcome};
 use crate::services::Service;
+
+/// How many ports home may choose before one is free on both addresses.
+const CHOICES_MAX: usize = 8;
 
 /// Connects a socket at home, and then starts its [`Pump`].
 pub(super) struct Connector {
@@ -134,11 +137,11 @@ impl Task for Connector {
     }
 }
 
-/// Accepts the connections to a published port.
+/// Accepts the connections to a published port, on both addresses that `localhost` can mean.
 pub(super) struct Publisher {
     port: u16,
-    /// This is dropped first, since init takes the end of the channel for the end of the listener.
-    listener: Option<OwnedFd>,
+    /// These are dropped first, since init takes the end of the channel for the end of the listeners.
+    listeners: Vec<OwnedFd>,
     init: Channel<Bound, ()>,
 }
 
@@ -147,51 +150,35 @@ impl Publisher {
         Self {
             port,
             init: init.into(),
-            listener: None,
+            listeners: Vec::new(),
         }
     }
 
     fn listen(&mut self) -> Bound {
-        let listener = net::socket_with(
-            AddressFamily::INET,
-            SocketType::STREAM,
-            SocketFlags::NONBLOCK,
-            None,
-        )?;
-        sockopt::set_socket_reuseaddr(&listener, true)?;
-        sockopt::set_tcp_nodelay(&listener, true)?;
-        net::bind(&listener, &SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))?;
-        net::listen(&listener, libc::SOMAXCONN)?;
-        if self.port == 0 {
-            self.port = SocketAddr::try_from(net::getsockname(&listener)?)?.port();
+        // The port that home's kernel chooses for IPv4 may be in use for IPv6.
+        for _ in 0..if self.port == 0 { CHOICES_MAX } else { 1 } {
+            let first = listen_at((Ipv4Addr::LOCALHOST, self.port).into())?;
+            let port = match self.port {
+                0 => SocketAddr::try_from(net::getsockname(&first)?)?.port(),
+                port => port,
+            };
+
+            let second = match listen_at((Ipv6Addr::LOCALHOST, port).into()) {
+                Err(Errno::EADDRINUSE) => continue,
+                // Home has no IPv6, or denies it.
+                Err(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL | Errno::EACCES | Errno::EPERM) => None,
+                second => Some(second?),
+            };
+            self.listeners = [first].into_iter().chain(second).collect();
+            self.port = port;
+            return Ok(port);
         }
-
-        self.listener = Some(listener);
-        Ok(self.port)
-    }
-}
-
-impl Task for Publisher {
-    fn waits(&self) -> Vec<(BorrowedFd<'_>, PollFlags)> {
-        self.listener
-            .iter()
-            .flat_map(|listener| [listener.as_fd(), self.init.as_fd()])
-            .map(|file| (file, PollFlags::IN))
-            .collect()
+        Err(Errno::EADDRINUSE)
     }
 
-    fn step(&mut self, events: &[PollFlags], tasks: &Arc<Tasks>) -> io::Result<bool> {
-        let Some(listener) = &self.listener else {
-            let outcome = self.listen();
-            return self.init.send(&outcome).map(|()| outcome.is_ok());
-        };
-
-        if events.get(1).is_some_and(|events| !events.is_empty()) {
-            return Ok(false);
-        }
-
+    fn accept(&self, listener: &OwnedFd, tasks: &Arc<Tasks>) -> io::Result<()> {
         let home = match net::accept_with(listener, SocketFlags::NONBLOCK).map_err(Errno::from) {
-            Err(Errno::EAGAIN | Errno::EINTR | Errno::ECONNABORTED) => return Ok(true),
+            Err(Errno::EAGAIN | Errno::EINTR | Errno::ECONNABORTED) => return Ok(()),
             accepted => accepted?,
         };
 
@@ -204,6 +191,45 @@ impl Task for Publisher {
         match job {
             Some(job) => tasks.add(Pump::new(job, home, SocketType::STREAM, false, None)),
             None => super::pump::reset(&home)?,
+        }
+        Ok(())
+    }
+}
+
+fn listen_at(address: SocketAddr) -> Result<OwnedFd, Errno> {
+    let listener = net::socket_with(
+        family_of(address),
+        SocketType::STREAM,
+        SocketFlags::NONBLOCK,
+        None,
+    )?;
+    sockopt::set_socket_reuseaddr(&listener, true)?;
+    sockopt::set_tcp_nodelay(&listener, true)?;
+    net::bind(&listener, &address)?;
+    net::listen(&listener, libc::SOMAXCONN)?;
+    Ok(listener)
+}
+
+impl Task for Publisher {
+    fn waits(&self) -> Vec<(BorrowedFd<'_>, PollFlags)> {
+        let init = (!self.listeners.is_empty()).then(|| self.init.as_fd());
+        let files = init.into_iter().chain(self.listeners.iter().map(AsFd::as_fd));
+        files.map(|file| (file, PollFlags::IN)).collect()
+    }
+
+    fn step(&mut self, events: &[PollFlags], tasks: &Arc<Tasks>) -> io::Result<bool> {
+        if self.listeners.is_empty() {
+            let outcome = self.listen();
+            return self.init.send(&outcome).map(|()| outcome.is_ok());
+        }
+        if events.first().is_some_and(|events| !events.is_empty()) {
+            return Ok(false);
+        }
+
+        for (listener, events) in self.listeners.iter().zip(events.iter().skip(1)) {
+            if !events.is_empty() {
+                self.accept(listener, tasks)?;
+            }
         }
         Ok(true)
     }

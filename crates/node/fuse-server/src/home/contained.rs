@@ -63,7 +63,7 @@ pub(super) fn answer(
 
     let text = format!(
         "a contained job may not create or remove the lock file {} among home's files, because its pids are not home's: \
-         use $TMPDIR, a volume or --private-tmp, or run without --contain",
+         use $TMPDIR or a volume; for /tmp, add `private_tmp = true` to afield.toml, or outside a project --private-tmp",
         String::from_utf8_lossy(name)
     );
     server.context.home.notice(pid, text).map_err(|_| Errno::EIO)?;

@@ -16,7 +16,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::Usage;
+use afield_link::ports::{PortPair, PortReport};
 use afield_linux::{Pid, pidfd, proc};
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -83,7 +85,10 @@ pub enum FromInit {
     Notice(String),
     /// The job cannot continue, for this reason. The session tells the user, and only then kills it.
     Failed(String),
-    Ports(afield_link::ports::PortReport),
+    Ports(PortReport),
+    /// Home has begun to listen for one of the job's ports, or has stopped.
+    Bound(PortPair),
+    Unbound(PortPair),
     /// The content cache is to leave room for a copy of this size. The session then closes the descriptor that this carries.
     MakeRoom {
         bytes: u64,
@@ -141,6 +146,8 @@ pub struct Job {
     mounts: Vec<(PathBuf, bool)>,
     /// See [`FromInit::MemoryMount`].
     pub memory_mounts: Vec<(MountScope, OwnedFd)>,
+    /// See [`FromInit::Bound`].
+    pub published: Mutex<Vec<PortPair>>,
     /// The number of [`ToInit::Hold`] messages that init has yet to confirm.
     holds: AtomicUsize,
     /// See [`afield_link::contain::Containment::started_in`].
@@ -164,6 +171,7 @@ impl Job {
             channel,
             mounts,
             memory_mounts,
+            published: Mutex::default(),
             holds: AtomicUsize::new(0),
             started_in,
         })

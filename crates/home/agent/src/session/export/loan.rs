@@ -67,10 +67,14 @@ impl Export {
     ///
     /// If the session has other volumes, or home has replaced a directory above one, they are replaced, provided that
     /// the session `is_vacant`.
+    ///
+    /// A session with running jobs has not returned its loan. If its node is silent, as after a change of network, a contained job
+    /// therefore stays, and waits for the link as they do. A new session would give it a second container beside theirs.
     pub(crate) fn renew_loan(
         &self,
         view: &View,
-        is_vacant: impl FnOnce() -> bool,
+        is_vacant: impl Fn() -> bool,
+        is_connected: bool,
     ) -> Result<bool, CallError> {
         let (loan, node) = (self.confinement.loan(), self.link.node());
         let _renewing = loan.renewing.lock();
@@ -78,7 +82,12 @@ impl Export {
         let wanted = State::new(view);
         let is_same = |state: &State| state.resources == wanted.resources && state.stamp == wanted.stamp;
         let is_current = is_same(&loan.state.lock());
-        if is_current && node.renew_loan()? {
+        let has_container = || view.resources.is_contained && !is_vacant();
+        let renew = || match node.renew_loan() {
+            Err(CallError::TimedOut { .. }) if has_container() => Ok(true),
+            answer => answer,
+        };
+        if is_current && (!is_connected && has_container() || renew()?) {
             return Ok(true);
         }
         if !view.has_replaceable_volumes() || !is_vacant() {
