@@ -519,8 +519,9 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.holder.take_back();
+        // Its notifier may be the last owner of the link, and so must be dropped after the lock.
+        let _listener = self.coherence.lock().listeners.remove(&self.number);
         let mut state = self.coherence.lock();
-        state.listeners.remove(&self.number);
         if state.listeners.is_empty() {
             self.coherence.reset(&mut state);
             return;
