@@ -19,6 +19,8 @@ pub struct Facts {
     pub directory: PathBuf,
     /// The variable `PATH`.
     pub search_path: Option<OsString>,
+    /// The variable `TMPDIR`.
+    pub temporary: Option<OsString>,
     pub project: Option<Found>,
     /// For a job that may fall back, the notice that says why no node takes it.
     pub absence: Option<String>,
@@ -56,6 +58,7 @@ impl Facts {
         Ok(Self {
             directory: directory.unwrap_or_else(|| "/".into()),
             search_path: std::env::var_os("PATH"),
+            temporary: std::env::var_os("TMPDIR"),
             project,
             absence: fallback::absence(arguments, settings)?,
         })

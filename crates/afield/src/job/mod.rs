@@ -22,6 +22,7 @@ pub mod retry;
 mod start;
 pub mod storage;
 mod summary;
+mod temporary;
 pub mod view;
 
 use std::cell::LazyCell;

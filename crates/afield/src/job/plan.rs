@@ -14,7 +14,7 @@ use super::contain::Container;
 use super::facts::Facts;
 use super::project::{self, Additions, Notices};
 use super::resources::{self, Needs};
-use super::{fallback, view};
+use super::{fallback, temporary, view};
 use crate::cli::checkpoint::Periodic;
 use crate::cli::reporting::ReportOptions;
 use crate::cli::{Run, ViewOptions};
@@ -35,6 +35,8 @@ pub struct Plan {
     pub view: View,
     pub needs: Needs,
     pub container: Option<Container>,
+    /// Whether a contained job keeps the user's `TMPDIR`.
+    pub keeps_tmpdir: bool,
     /// The directory of the project whose file applies.
     pub project: Option<PathBuf>,
     pub copies: Vec<Selection>,
@@ -145,6 +147,9 @@ pub fn plan(
             }
             text => text.clone().filter(|_| !arguments.reports.quiet),
         },
+        keeps_tmpdir: container.is_some()
+            && !arguments.view.private_tmp
+            && temporary::is_kept(facts, added.root.as_deref(), &view),
         project: added.root,
         copies: added.copies,
         settings,

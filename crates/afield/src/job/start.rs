@@ -134,8 +134,11 @@ fn job(
     git::cross_mount_points(&view.resources);
 
     let description = describe(plan, &node.name)?;
-    let containment =
+    let mut containment =
         (plan.container.as_ref()).map(|it| it.containment(&mut view, plan.project.as_deref(), description));
+    if let Some(containment) = &mut containment {
+        containment.keeps_tmpdir = plan.keeps_tmpdir;
+    }
     let has_checkpoints = plan.periodic.checkpoint_every.is_some();
     // These are the options that the job would accept in addition to its own.
     let remedies = Remedies {

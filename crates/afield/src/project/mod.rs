@@ -13,3 +13,4 @@ pub mod tracked;
 mod worktree;
 
 pub use file::{Approval, Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored, path_of};
+pub use worktree::Checkout;

@@ -40,7 +40,7 @@
 //! | A member reads home's terminal after the first process has ended. | `EIO`, as in the background |
 //! | `F_OFD_GETLK` | It names no holder. |
 //! | The absolute path of one of home's sockets exceeds 107 bytes. | `ENAMETOOLONG` |
-//! | An `inotify` descriptor | It is a socket, and each `read` returns one event. |
+//! | An `inotify` descriptor | It is a socket. Each `read` returns one event, and `FIONREAD` gives the size of that. |
 //! | `postmaster.pid`, `.s.PGSQL.N.lock`, `mysqld.sock.lock` or `.XN-lock` among home's files | `EPERM`, with a message |
 //!
 //! With `ulimit -f 0`, a write to an inherited pipe, socket or terminal raises `SIGXFSZ`. Under a debugger or with

@@ -307,6 +307,10 @@ impl Node for Server {
     }
 
     fn priority(&self, pid: Pid, nice: i8) -> Result<(), SessionError> {
+        if let Some(job) = self.supervisor.context.guests.job(pid) {
+            job.tell(&ToInit::Priority(nice));
+        }
+
         let leader = self.supervisor.context.guests.leader_of(pid);
         if let Some(leader) = leader
             && let Err(error) = afield_guests::sys::process::set_priority(leader, nice)

@@ -37,6 +37,10 @@ pub struct Containment {
     /// The path below that `/tmp` which leads to home's ssh-agent.
     pub ssh_agent: Option<OsString>,
     pub marks: SessionMarks,
+    /// Whether the job keeps the `TMPDIR` of its environment.
+    pub keeps_tmpdir: bool,
+    /// The deputy's nice value when the job starts.
+    pub nice: i8,
     /// Whether temporary files may hold the plaintext of `--encrypt`, and so must stay off the node's disk.
     pub has_secrets: bool,
     /// For a confined job, a digest of its rights. It finds only the files that jobs with the same digest have left.

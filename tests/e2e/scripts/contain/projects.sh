@@ -34,6 +34,21 @@ sharing() {
     equal "$(run sh -c 'ls -A /dev/shm; tail -n +2 /proc/sysvipc/msg')" ''
 }
 
+tmpdir_in_project() {
+    mkdir tmp below
+    stay first
+    replace='import os, socket, tempfile; os.rename(tempfile.mkstemp()[1], "result"); print(socket.gethostname())'
+    fails 1 cross-device run python3 -Sc "$replace"
+    equal "$(export TMPDIR=$PWD/tmp; cd below; run python3 -Sc "$replace")" "$(cut -d' ' -f1 first)"
+    test -e below/result
+    stop
+
+    equal "$(TMPDIR=. run --no-project --contain printenv TMPDIR)" .
+    equal "$(TMPDIR=$PWD/tmp run --private-tmp printenv TMPDIR)" /tmp
+    TMPDIR=$PWD/.. run printenv TMPDIR | grep '^/.afield/'
+    TMPDIR=$PWD/tmp run --read-only tmp printenv TMPDIR | grep '^/.afield/'
+}
+
 together() {
     for number in 1 2 3 4 5 6; do
         start sh -c 'uname -n > name$0; until [ $(cat name? | wc -l) = 6 ]; do sleep 0.02; done' $number

@@ -150,6 +150,15 @@ nested() {
 
 network() { python3 -S network.py home afield run --on "$node" --contain; }
 
+priorities() {
+    equal "$(nice -n 3 afield run --on "$node" --contain nice -n 2 sh -c nice)" "$(nice -n 5 nice)"
+
+    start sh -c ': > begun; until [ $(nice) = 19 ]; do sleep 0.05; done'
+    await test -e begun
+    renice -n 19 -p $job
+    wait $job
+}
+
 watching() {
     mkdir source build
     start --node-volume build python3 -S watching.py

@@ -73,6 +73,7 @@ modes! {
     private_tmp_keeps_the_working_directory: |mode| scenario(mode, "private_tmp");
     files_in_shared_memory_are_kept: |mode| scenario(mode, "leftovers");
     results_in_tmpdir_are_kept [everywhere]: |mode| scenario(mode, "temporary_results");
+    nice_and_renice_apply [local]: |mode| scenario(mode, "priorities");
     known_pid_files_are_refused: |mode| scenario(mode, "pid_files");
     processes_outlast_the_first: |mode| scenario(mode, "outlasting");
     commands_name_the_option: |mode| scenario(mode, "reports");
@@ -104,6 +105,7 @@ cases! {
     signals: Case::home(script!("contain/signals.sh")).tools(&["flock"]);
     pipes_passed_to_another_job: Case::home(script!("contain/passing.sh")).tools(&["python3"]);
     a_file_size_limit_spares_streams: Case::home(concat!("python3 - $AF <<'END'\n", include_str!("../../scripts/contain/size_limit.py"), "END")).tools(&["python3"]);
+    inotify_has_the_announced_bytes: Case::guest("python3 -S event_sizes.py").file("event_sizes.py", script!("contain/event_sizes.py")).tools(&["python3"]);
     process_substitution: Case::home("$AF bash -c 'seq 100000 > >(sleep 0.3; gzip -n > a.gz; echo done)' | cat; zcat a.gz | cksum").tools(&["bash", "gzip"]);
 }
 

@@ -26,6 +26,7 @@ modes! {
     signals_and_kills_reach_one_job [everywhere]: |mode| scenario(mode, "separate_signals");
     a_job_whose_init_is_killed_leaves_no_process: |mode| scenario(mode, "killed_init");
     a_lent_node_confines_them [remote]: |mode| scenario(mode, "shared_confinement");
+    a_tmpdir_inside_the_project_is_kept: |mode| scenario(mode, "tmpdir_in_project");
     a_tmpdir_in_memory_is_copied [remote]: |mode| scenario(mode, "tmpdir_in_memory");
     each_job_has_its_own_terminal: |mode| scenario(mode, "terminals");
     only_equal_jobs_join: |mode| scenario(mode, "unequal");

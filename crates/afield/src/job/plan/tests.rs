@@ -39,6 +39,7 @@ fn outline(words: &str) -> String {
     let facts = Facts {
         directory: root.clone(),
         search_path: None,
+        temporary: None,
         project: (!run.no_project).then(|| Found {
             file: ProjectFile {
                 root: root.clone(),

@@ -208,7 +208,15 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
     }
     let mut snapshot = Snapshot::take()?;
     let describe = |it| {
-        crate::relayed_terminal::describe(it, snapshot.inventory.descriptors(), snapshot.terminal.as_ref())
+        Containment {
+            // Reading one's own cannot fail.
+            nice: rustix::process::getpriority_process(None).unwrap_or_default() as i8,
+            ..crate::relayed_terminal::describe(
+                it,
+                snapshot.inventory.descriptors(),
+                snapshot.terminal.as_ref(),
+            )
+        }
     };
     snapshot.containment = job.containment.clone().map(describe).map(Box::new);
     snapshot.redirect_notifications();

@@ -15,6 +15,7 @@ pub(crate) mod mounts;
 pub(crate) mod names;
 pub(crate) mod network;
 mod pauses;
+mod priority;
 mod processes;
 mod publishing;
 mod servers;
@@ -42,6 +43,7 @@ use self::connections::Connections;
 use self::datagrams::Datagrams;
 use self::first::First;
 use self::mounts::Mounts;
+use self::priority::Priority;
 use self::processes::Processes;
 use self::publishing::Publishing;
 use self::ssh_agent::Placeholder;
@@ -163,6 +165,7 @@ enum Phase {
 struct MainLoop {
     init: Arc<Init>,
     processes: Processes,
+    priority: Priority,
     /// Set until the job starts.
     first: Option<First>,
     /// The messages for the user, until the job starts.
@@ -233,6 +236,7 @@ impl MainLoop {
         let terminal = terminal.step("creating the job's terminal")?;
         let (master, slave) = terminal.as_ref().map(|(master, slave)| (master, slave)).unzip();
         let (first, listener) = First::prepare(settings, hidden, slave, program)?;
+        let priority = Priority::new(first.pid, settings.containment.nice);
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
 
         let notifications = services::bind_notifications(settings).step("creating NOTIFY_SOCKET")?;
@@ -278,6 +282,7 @@ impl MainLoop {
         Ok(Self {
             init,
             processes: Processes::new(first.pid, first.group, terminal),
+            priority,
             first: Some(first),
             notices,
             phase: Phase::Running,
@@ -334,6 +339,7 @@ impl MainLoop {
                 ..
             } if self.phase == Phase::Ending && self.processes.are_gone() => self.finish(signal, None),
             ToInit::Signal { signal, code } => self.processes.signal(signal, code),
+            ToInit::Priority(nice) => self.priority.follow(nice, &self.processes),
             ToInit::Hold(hold) => {
                 // A stopped job does not hear of a new size.
                 if hold == Default::default() {

@@ -2,11 +2,15 @@
 //!
 //! Only home's kernel sees an edit at home, and only the node's sees one in a volume. A member therefore gets a socket on which each
 //! message is an event. A thread of init merges the events of one real instance on each machine, and renumbers their watches.
+//!
+//! It is a datagram socket, because only there does `FIONREAD` give the size of what the next `read` returns. Its peer gets no hangup,
+//! so the thread checks for the last close at intervals, and whenever the job creates another instance.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use afield_abi::syscalls::nr;
 use afield_guests::contained::{Channel, MemberCall};
@@ -14,7 +18,7 @@ use afield_guests::sys::memory;
 use afield_linux::Errno;
 use afield_linux::seccomp::Answer;
 use afield_sync::Mutex;
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::{PollFd, PollFlags, Timespec, epoll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{Access, AtFlags, CWD, OFlags};
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType};
@@ -26,6 +30,7 @@ use crate::messages::{ToRelay, WatchReport, WatchRequest};
 /// The default of `fs.inotify.max_queued_events`.
 const EVENTS_MAX: usize = 16384;
 const HEADER_BYTES: usize = size_of::<libc::inotify_event>();
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The channel to each instance's thread, by the inode of the members' socket.
 #[derive(Default)]
@@ -40,6 +45,8 @@ enum Watch {
 
 struct Instance {
     members: OwnedFd,
+    /// An `epoll` instance with the members' end, which is always writable, and is removed when they have closed it.
+    presence: OwnedFd,
     calls: Channel<(), MemberCall>,
     node: OwnedFd,
     home: Channel<WatchRequest, WatchReport>,
@@ -62,15 +69,23 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         0
     };
     let flags = CreateFlags::from_bits_retain(flags);
+    // Closed instances must not pile up. A thread whose channel is full is awake anyway.
+    for instance in init.watches.0.lock().values() {
+        let _ = instance.try_send(call);
+    }
     let node = inotify::init(flags | CreateFlags::NONBLOCK)?;
 
-    let (members, given) = net::socketpair(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::empty(),
-        None,
-    )?;
+    let (members, given) =
+        net::socketpair(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::empty(), None)?;
     rustix::io::ioctl_fionbio(&given, flags.contains(CreateFlags::NONBLOCK))?;
+    net::shutdown(&given, net::Shutdown::Write)?;
+    let presence = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+    epoll::add(
+        &presence,
+        &given,
+        epoll::EventData::new_u64(0),
+        epoll::EventFlags::OUT,
+    )?;
     let ((calls, callers), (home, relay)) = (Channel::pair()?, Channel::pair()?);
     init.relay.send_with(&ToRelay::Watch, relay)?;
 
@@ -82,6 +97,7 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     // A program that silently missed changes would continue with old files.
     let mut instance = Instance {
         members,
+        presence,
         calls,
         node,
         home,
@@ -126,7 +142,7 @@ impl Instance {
                 .map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN));
             let events = crate::wait(
                 polls.chain([PollFd::new(&self.members, has_room)]).collect(),
-                None,
+                Some(CLOSE_CHECK_INTERVAL),
             )?;
 
             if !events[0].is_empty() {
@@ -139,19 +155,25 @@ impl Instance {
             }
             if !events[2].is_empty() {
                 let (call, _socket) = self.calls.receive_with()?;
-                let verdict = if call.number == nr::INOTIFY_ADD_WATCH {
-                    self.add(init, &call)
-                } else {
-                    self.remove(&call)
+                let verdict = match call.number {
+                    nr::INOTIFY_ADD_WATCH => self.add(init, &call),
+                    nr::INOTIFY_RM_WATCH => self.remove(&call),
+                    _ => Ok(None),
                 };
                 self.deliver();
                 calls::answer(init, &call, verdict)?;
             }
-            if events[3].contains(PollFlags::HUP) {
+            if self.is_closed()? {
                 init.watches.0.lock().remove(&inode);
                 return Ok(());
             }
         }
+    }
+
+    fn is_closed(&self) -> io::Result<bool> {
+        let mut events = [std::mem::MaybeUninit::uninit()];
+        let (ready, _) = epoll::wait(&self.presence, &mut events, Some(&Timespec::default()))?;
+        Ok(ready.is_empty())
     }
 
     /// Sends events until the socket is full or closed.

@@ -154,16 +154,13 @@ struct FirstProcess {
 impl FirstProcess {
     fn new(guest: &GuestCommand, containment: &Containment, terms: &Terms) -> Result<Self, Errno> {
         let mut spawn = guest.spawn.clone();
-        spawn
-            .environment
-            .retain(|variable| !variable.starts_with(b"TMPDIR="));
-        spawn.environment.push(
-            format!(
-                "TMPDIR={}",
-                afield_contain::temporary_directory(containment, spawn.pid)
-            )
-            .into_bytes(),
-        );
+        if !containment.keeps_tmpdir {
+            let own = afield_contain::temporary_directory(containment, spawn.pid);
+            spawn
+                .environment
+                .retain(|variable| !variable.starts_with(b"TMPDIR="));
+            spawn.environment.push(format!("TMPDIR={own}").into_bytes());
+        }
 
         // A tmux client passes its terminal to the server, so neither can be at home. With one socket, each would replace the other's.
         let of_tmux = [&b"TMUX="[..], b"TMUX_PANE=", b"TMUX_TMPDIR="];

@@ -43,6 +43,8 @@ pub enum ToInit {
     Start,
     /// A signal for the deputy. Its `si_code` says whether it is meant for a whole process group.
     Signal { signal: i32, code: i32 },
+    /// The deputy has this nice value.
+    Priority(i8),
     /// The relay has been stopped or resumed.
     Hold(Hold),
     /// Init is to answer this call.
@@ -187,7 +189,7 @@ impl Job {
                 self.init
             );
             // A job that cannot be stopped must not run on.
-            if !matches!(message, ToInit::Signal { .. }) {
+            if !matches!(message, ToInit::Signal { .. } | ToInit::Priority(_)) {
                 self.kill();
             }
         }
