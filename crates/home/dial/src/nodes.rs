@@ -433,6 +433,19 @@ pub fn connect(
     Ok((connection, making))
 }
 
+/// Makes the first connection of `reach` at once, and returns a connector that begins with it.
+pub fn log_in_now(reach: Connector) -> Result<Connector, NodeError> {
+    Ok(beginning_with(reach(CONNECT_TIME_MAX)?, reach))
+}
+
+fn beginning_with(first: (TcpStream, Option<Fingerprint>), reach: Connector) -> Connector {
+    let first = <Mutex<_>>::new(Some(first));
+    Box::new(move |time_max| {
+        let first = first.lock().take();
+        first.map_or_else(|| reach(time_max), Ok)
+    })
+}
+
 /// The outcome of [`resume`].
 pub enum Resumption {
     Resumed,
@@ -453,13 +466,7 @@ pub fn resume(
         Err(NodeError::NoPreamble {
             source: PreambleError::Unknown,
             ..
-        }) => {
-            let (first, reach) = (<Mutex<_>>::new(Some((socket, key))), way.reach);
-            return Ok(Resumption::Ended(Box::new(move |time_max| {
-                let first = first.lock().take();
-                first.map_or_else(|| reach(time_max), Ok)
-            })));
-        }
+        }) => return Ok(Resumption::Ended(beginning_with((socket, key), way.reach))),
         other => other?,
     }
 

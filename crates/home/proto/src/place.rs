@@ -181,7 +181,7 @@ pub fn is_address(text: &str) -> bool {
     }
 }
 
-/// Returns whether `text` has the form `ssh://[USER@]HOST[:PORT]`.
+/// Returns whether `text` has the form `ssh://[USER@]HOST[:PORT]`. The user may be a domain's, as `me@corp.example` or `CORP\me`.
 pub fn is_ssh(text: &str) -> bool {
     let Some(rest) = text.strip_prefix("ssh://") else {
         return false;
@@ -191,7 +191,7 @@ pub fn is_ssh(text: &str) -> bool {
         let fits = |letter: char| letter.is_alphanumeric() || "-_.:[]%+".contains(letter);
         !text.is_empty() && !text.starts_with('-') && text.chars().all(fits)
     };
-    is_plain(user) && is_plain(host)
+    user.split(crate::ssh::DOMAIN_SEPARATORS).all(is_plain) && is_plain(host)
 }
 
 /// Returns the ssh URL that `text` abbreviates, if it has the form `USER@HOST[:PORT]`.
@@ -253,6 +253,8 @@ mod tests {
             "ssh://me@host:22",
             "ssh://me@[::1]:2222",
             "ssh://a.b-c_d",
+            "ssh://me@corp.example@host:22",
+            r"ssh://CORP\me@host",
         ] {
             assert!(is_ssh(text), "{text}");
         }
@@ -265,6 +267,9 @@ mod tests {
             "ssh://@h",
             "ssh://h/path",
             "ssh://-x@h",
+            "ssh://me@@h",
+            r"ssh://me\@h",
+            r"ssh://a\b",
         ] {
             assert!(!is_ssh(text), "{text}");
         }

@@ -39,9 +39,14 @@ pub const PLAIN: [&str; 21] = [
     "-a",
 ];
 
+/// The characters between a user's name and domain.
+pub(crate) const DOMAIN_SEPARATORS: [char; 2] = ['@', '\\'];
+
 /// The destination of an `ssh://` URL in the form that ssh's command line accepts.
 #[derive(Debug)]
 pub struct Destination {
+    /// Set for a domain's user, whom ssh would misread in a URL.
+    user: Option<String>,
     port: Option<String>,
     name: String,
 }
@@ -51,6 +56,15 @@ impl Destination {
     /// port, since OpenSSH 9.2 rejects such URLs; others are unchanged.
     pub fn of(url: &str) -> Self {
         let rest = url.strip_prefix("ssh://").unwrap_or(url);
+        if let Some((user, host)) = rest.rsplit_once('@')
+            && user.contains(DOMAIN_SEPARATORS)
+        {
+            return Self {
+                user: Some(user.to_owned()),
+                ..Self::of(&format!("ssh://{host}"))
+            };
+        }
+
         let (user, host) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
         let split = match host.strip_prefix('[').and_then(|host| host.split_once(']')) {
             Some((address, "")) => Some((address, None)),
@@ -59,6 +73,7 @@ impl Destination {
         };
         let Some((address, port)) = split else {
             return Self {
+                user: None,
                 port: None,
                 name: url.to_owned(),
             };
@@ -69,6 +84,7 @@ impl Destination {
             _ => format!("{user}{address}"),
         };
         Self {
+            user: None,
             port: port.map(str::to_owned),
             name,
         }
@@ -77,12 +93,16 @@ impl Destination {
     /// Returns the ssh arguments that directly precede the remote command.
     pub fn arguments(&self) -> Vec<&str> {
         let port = self.port.iter().flat_map(|port| ["-p", port]);
-        port.chain(["--", &self.name]).collect()
+        let user = self.user.iter().flat_map(|user| ["-l", user]);
+        user.chain(port).chain(["--", &self.name]).collect()
     }
 }
 
 impl fmt::Display for Destination {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(user) = &self.user {
+            write!(formatter, "-l '{user}' ")?;
+        }
         if let Some(port) = &self.port {
             write!(formatter, "-p {port} ")?;
         }
@@ -147,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv6_addresses_are_not_passed_as_urls() {
+    fn ipv6_addresses_and_domains_are_not_passed_as_urls() {
         for (url, arguments) in [
             ("ssh://me@host:22", "-- ssh://me@host:22"),
             ("ssh://me@[::1]:2222", "-p 2222 -- me@::1"),
@@ -156,6 +176,8 @@ mod tests {
             ("ssh://[fe80::1%eth0]:22", "-p 22 -- fe80::1%eth0"),
             ("ssh://[fe80::1%25eth0]", "-- fe80::1%eth0"),
             ("ssh://[fe80::1%25]", "-- fe80::1%25"),
+            ("ssh://me@corp@host:22", "-l me@corp -- ssh://host:22"),
+            (r"ssh://CORP\me@[::1]:22", r"-l CORP\me -p 22 -- ::1"),
             ("ssh://[::1]22", "-- ssh://[::1]22"),
         ] {
             assert_eq!(Destination::of(url).arguments().join(" "), arguments);

@@ -1,7 +1,7 @@
 afield node add box me@box --options priority=normal
 afield run --on box --node-volume v sh -c 'echo data >v/file'
 mv bin/ssh bin/login
-printf '#!/bin/sh\nuntil [ -e %s/open ]; do sleep 0.05; done; exec login "$@"\n' $PWD >bin/ssh
+printf '#!/bin/sh\nuntil [ -e %s/open -o $1 = -G ]; do sleep 0.05; done; exec login "$@"\n' $PWD >bin/ssh
 chmod +x bin/ssh
 
 # shows TEXT COMMAND: the command shows TEXT while the file `open` is missing, and erases it afterwards.

@@ -54,6 +54,33 @@ fn take_break(scenario: &str) {
 }
 
 #[test]
+fn a_session_follows_the_ssh_agent() {
+    require(&["ssh-agent", "ssh-add"]);
+    follow("ssh_agents");
+}
+
+#[test]
+fn a_session_follows_the_ssh_configuration() {
+    follow("routes");
+}
+
+#[test]
+fn a_lost_link_keeps_no_disk_busy() {
+    follow("disks");
+}
+
+#[test]
+fn users_of_a_domain_reach_ssh() {
+    follow("domain_users");
+}
+
+fn follow(scenario: &str) {
+    let site = Site::open(Mode::EMBEDDED, None);
+    site.check(&format!("{}\n{scenario}", script!("bootstrap/following.sh")));
+    site.close();
+}
+
+#[test]
 fn a_quiet_login_shows_its_link_and_questions() {
     by_ssh(Mode::EMBEDDED, gated);
 }

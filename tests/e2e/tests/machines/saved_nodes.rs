@@ -78,6 +78,7 @@ fn many_machines_are_added_in_parallel() {
 mv bin/ssh bin/login; mkdir logins
 cat >bin/ssh <<'END'
 #!/bin/sh
+[ $1 != -G ] || exit
 host=$(echo "$*" | grep -o 'lab[0-9]*' | head -1); : >logins/$host
 . "$HELPERS"; await eval '[ $(ls logins | wc -l) -ge 3 ]'
 [ $host != lab10 -o -e repaired ] || { echo "ssh: connect to host $host: No route to host" >&2; exit 255; }
@@ -495,6 +496,35 @@ says 'afield node add' afield run --spread true
 afield setup --prefix p >/dev/null
 for key in $(afield config show | sed -n 's/ = .*//p'); do grep -q $key p/share/man/man5/afield-config.5; done
 for section in EXAMPLES KEYS ENVIRONMENT FILES; do grep "^.SH $section" p/share/man/man1/afield-top.1; done
+"#,
+    );
+}
+
+#[test]
+fn a_user_of_a_domain_can_be_saved() {
+    check(
+        r#"
+sed -i "2i printf '%s ' \"\$@\" >$PWD/arguments" bin/ssh
+afield node add 'CORP\me@box' --options priority=normal
+afield node set box --address me@corp.example@box
+afield run --on box true
+grep -F -e '-l me@corp.example -- ssh://box ' arguments
+"#,
+    );
+}
+
+#[test]
+fn a_warning_about_key_exchange_does_not_prolong_a_login() {
+    check(
+        r#"
+cat >bin/ssh <<'END'
+#!/bin/sh
+[ $1 != -G ] || exit
+echo '** The server may need to be upgraded. See https://openssh.com/pq.html' >&2
+exec sleep 1000
+END
+export AFIELD_TEST_SHORT_TIMERS=login
+refuses 'the login timed out$' afield run --on me@box true
 "#,
     );
 }

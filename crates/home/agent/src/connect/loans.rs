@@ -99,6 +99,10 @@ impl Connections {
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
+        if request.supervisor.is_none() {
+            self.follow(&request.place, environment);
+        }
+
         let view = &request.view;
         let key = SlotKey {
             place: request.place.clone(),

@@ -9,10 +9,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use afield_dial::login::credentials::Credentials;
 use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::{self, Connection};
 use afield_dial::login::waiters::Waiters;
-use afield_dial::login::{Bootstrap, Bridge, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
+use afield_dial::login::{Bootstrap, Bridge, Daemon, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
 use afield_dial::nodes::{Connector, GONE, NodeError};
 use afield_link::secure::Fingerprint;
 use afield_linux::Pid;
@@ -53,7 +54,7 @@ impl Misses {
 
 impl Connections {
     /// Returns a closure that connects to a node by running ssh or a configured command. The closure is
-    /// called again to reconnect, and runs only one such command at a time.
+    /// called again to reconnect, and runs only one such command at a time. Its first connection sets `daemon`.
     pub(crate) fn by_login(
         &self,
         place: &Place,
@@ -61,7 +62,7 @@ impl Connections {
         environment: &[Vec<u8>],
         home: Fingerprint,
         waiters: Weak<Waiters>,
-        prompt: &Arc<LoginPrompt>,
+        (prompt, daemon): (&Arc<LoginPrompt>, &Arc<OnceLock<Daemon>>),
     ) -> Connector {
         let (place, name) = (place.clone(), name.to_owned());
         let environment = environment.to_vec();
@@ -88,7 +89,9 @@ impl Connections {
 
         let rejections = Arc::clone(&self.rejections);
         let first_waiters = <Mutex<_>>::new(Some(waiters));
-        let (daemon, misses) = (OnceLock::<String>::new(), Mutex::<Misses>::default());
+        let (daemon, misses) = (Arc::clone(daemon), Mutex::<Misses>::default());
+        let recent = Arc::clone(&self.credentials);
+        let accepted = <Mutex<_>>::new(Credentials::of(&environment));
         Box::new(move |_| {
             if let Some(refusal) = misses.lock().pause() {
                 return Err(NodeError::Login {
@@ -97,18 +100,17 @@ impl Connections {
                 });
             }
 
-            let task = Task::Bridge(home, daemon.get().map(String::as_str));
+            let task = Task::Bridge(home, daemon.get().map(|it| it.locator.as_str()));
             // Clients wait for the first connection only.
             let is_reconnect = first_waiters.lock().is_none();
             let waiters = first_waiters.lock().take().and_then(|waiters| waiters.upgrade());
             let connect = |login| running.connect(login, waiters.as_deref());
             let is_barred = is_reconnect && rejections.contains(&place);
-            let outcome = match &place {
+            let attempt = |environment: &[Vec<u8>]| match &place {
                 Place::Shell(_) if is_barred => Err(needs_login(&name)),
-                Place::Shell(shell) => connect(Login::by_shell(shell, &environment, task)),
+                Place::Shell(shell) => connect(Login::by_shell(shell, environment, task)),
                 Place::Ssh(url, options) => {
-                    let by =
-                        |connection| connect(Login::by_ssh(url, options, &environment, connection, task));
+                    let by = |connection| connect(Login::by_ssh(url, options, environment, connection, task));
                     // On a reconnect, the persistent connection may be the one that was lost, which ssh
                     // notices late.
                     let first = match is_reconnect {
@@ -126,13 +128,29 @@ impl Connections {
                                     ssh::retire_master(&kept);
                                 }
                             }),
-                        true if ssh::is_shared(url, &environment) => by(Connection::Shared),
+                        true if ssh::is_shared(url, environment) => by(Connection::Shared),
                         _ => Err(refusal),
                     })
                 }
                 Place::Embedded | Place::Tcp { .. } => {
                     Err("it is not a node that is reached by a login".to_owned().into())
                 }
+            };
+
+            // The latest job's ssh-agent may lack this node's key.
+            let proven = accepted.lock().clone();
+            let latest = is_reconnect.then(|| recent.choose(&place)).flatten();
+            let with = |credentials: Credentials| {
+                attempt(&credentials.apply(&environment)).inspect(|_| *accepted.lock() = credentials)
+            };
+            let outcome = match latest.filter(|latest| *latest != proven) {
+                Some(latest) => with(latest).or_else(|refusal| {
+                    match (refusal.needs_prompt || refusal.is_rejected) && !proven.have_expired() {
+                        true => with(proven),
+                        false => Err(refusal),
+                    }
+                }),
+                None => with(proven),
             };
 
             if !is_barred || outcome.is_ok() {
@@ -156,12 +174,12 @@ impl Connections {
                 });
             }
 
-            let Bridge { stream, key, locator } = outcome.map_err(|refusal| NodeError::Login {
+            let bridge = outcome.map_err(|refusal| NodeError::Login {
                 node: name.clone(),
                 refusal,
             })?;
-            daemon.get_or_init(|| locator);
-            Ok((stream, Some(key)))
+            daemon.get_or_init(|| bridge.daemon.clone());
+            Ok((bridge.stream, Some(bridge.daemon.key)))
         })
     }
 }

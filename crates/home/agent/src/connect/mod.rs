@@ -2,6 +2,7 @@
 
 mod activity;
 mod breaks;
+mod following;
 mod instances;
 mod load;
 mod loans;
@@ -18,6 +19,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use afield_dial::login::credentials::RecentCredentials;
+use afield_dial::login::routes::Routes;
 use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
 use afield_dial::login::{Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, NodeError, Resumption};
@@ -42,7 +45,7 @@ use crate::options::{Loader, Options};
 use crate::session::event_loop::EventLoop;
 use crate::session::export::confinement::Confinement;
 use crate::session::parts::PartRef;
-use crate::session::table::{Sessions, SlotKey};
+use crate::session::table::{Reached, Sessions, SlotKey};
 use crate::session::wiring::Resources;
 use crate::session::{Session, SessionError, readers};
 
@@ -89,6 +92,8 @@ pub(crate) struct Connections {
     /// The clients that wait for a login to a node.
     pub logins: Logins,
     pub rejections: Arc<Rejections>,
+    credentials: Arc<RecentCredentials>,
+    routes: Routes,
     pub activity: Activity,
     /// The queue of the event log.
     pub journal: Arc<EventQueue>,
@@ -116,6 +121,8 @@ impl Connections {
             private_tmps: Mutex::default(),
             instances: Instances::default(),
             logins: Logins::default(),
+            credentials: Arc::default(),
+            routes: Routes::default(),
             activity: Activity::default(),
             journal: Arc::new(EventQueue::new()?),
             main_thread,
@@ -160,6 +167,7 @@ impl Connections {
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
+        self.follow(place, environment);
         let key = SlotKey {
             place: place.clone(),
             index: self.views.session_index(view, sandbox_id),
@@ -183,6 +191,7 @@ impl Connections {
         if matches!(place, Place::Shell(_))
             && let Some(session) = self.usable(&key).filter(is_current)
         {
+            session.rest.reopen(&session);
             return Ok(session);
         }
 
@@ -190,31 +199,52 @@ impl Connections {
             node: name.to_owned(),
             refusal: why.into(),
         };
-        let turn = matches!(place, Place::Ssh(..) | Place::Shell(_))
-            .then(|| self.logins.take_turn((key.place.clone(), key.index), client));
+        let turn = matches!(place, Place::Ssh(..) | Place::Shell(_)).then(|| {
+            self.logins
+                .take_turn((key.place.clone(), key.index), client.clone())
+        });
         let turn = turn.transpose().map_err(abandoned)?;
         let slot = Arc::clone(self.sessions.slots.lock().entry(key.clone()).or_default());
         // Hold the lock while connecting, so that other callers wait for the result.
-        let connecting = slot.connecting.lock();
+        let mut reached = slot.connecting.lock();
 
-        let log_in = |prompt| {
-            let home = Identity::load_or_make(&self.options.key)?.fingerprint();
-            let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
-            Ok::<_, NodeError>(self.by_login(place, name, environment, home, waiters, prompt))
-        };
-        let earlier = slot.session().filter(is_current).filter(is_live);
+        let mut earlier = slot.session().filter(is_current).filter(is_live);
         let prompt = earlier
             .as_ref()
             .and_then(|it| it.outages.contact().prompt.get().cloned());
-        let (prompt, mut login) = (prompt.unwrap_or_default(), None);
+        let (prompt, daemon, mut login) = (prompt.unwrap_or_default(), Arc::default(), None);
+        let route = match place {
+            Place::Ssh(url, _) => self.routes.get(url),
+            _ => None,
+        };
+        let log_in = || {
+            let home = Identity::load_or_make(&self.options.key)?.fingerprint();
+            let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
+            Ok::<_, NodeError>(self.by_login(place, name, environment, home, waiters, (&prompt, &daemon)))
+        };
         // An agent that stays only for resting sessions would close this one as soon as it is awake.
         let _busy = earlier
             .as_ref()
             .filter(|it| it.rest.is_resting())
             .map(|_| self.activity.begin());
+
+        let mut is_elsewhere = false;
+        if let Some(session) = &earlier
+            && let Some(probe) = self.probe(
+                (place, session),
+                &mut reached,
+                (&log_in, &daemon),
+                client.as_deref(),
+            )?
+        {
+            (login, is_elsewhere) = (Some(probe.connector), probe.is_elsewhere);
+        }
+        earlier.take_if(|_| is_elsewhere);
+
         if let Some(session) = &earlier
             && let Err(link) = session.rest.wake(session)
-            && let Resumption::Ended(connector) = self.resume(session, link, log_in(&prompt)?)?
+            && let Resumption::Ended(connector) =
+                self.resume(session, link, login.take().map_or_else(log_in, Ok)?)?
         {
             login = Some(connector);
         }
@@ -239,7 +269,7 @@ impl Connections {
             let identity = Identity::load_or_make(&self.options.key)?;
             let connector = match place {
                 Place::Tcp { address, key } => nodes::by_address(address, name, Some(*key)),
-                _ => login.map_or_else(|| log_in(&prompt), Ok)?,
+                _ => login.map_or_else(log_in, Ok)?,
             };
             let (grace, pending) = (self.configuration.current().grace, &self.pending_sessions);
             let (connection, pending) = nodes::connect(
@@ -262,12 +292,16 @@ impl Connections {
             .contact()
             .prompt
             .get_or_init(|| Arc::clone(&prompt));
-        if let Some(old) = slot.session().filter(|old| !is_current(old)) {
+        if let Some(old) = slot.session().filter(|old| is_elsewhere || !is_current(old)) {
             self.set_aside(place, old);
         }
         *slot.session.lock() = Some(Arc::clone(&session));
+        *reached = Reached {
+            route,
+            daemon: daemon.get().cloned(),
+        };
         // In this order, the session is always visible in either `sessions` or `pending_sessions`.
-        drop(connecting);
+        drop(reached);
         drop(pending);
         turn.iter().try_for_each(LoginGuard::check).map_err(abandoned)?;
         Ok(session)

@@ -63,6 +63,10 @@ pub(super) fn has_master(socket: &Path) -> bool {
 }
 
 pub(super) fn needs_login(name: &str) -> Refusal {
+    let name = match name.contains('\\') {
+        true => format!("'{name}'"),
+        false => name.to_owned(),
+    };
     Refusal {
         why: format!("ssh cannot log in by itself: run `afield node login {name}` on a terminal"),
         needs_prompt: true,

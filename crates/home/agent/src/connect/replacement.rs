@@ -1,4 +1,4 @@
-//! Gives a launcher's place a second node while the first is still in use.
+//! Gives a place a second node while the first is still in use.
 //!
 //! The successor takes over the old session's slot, so that new jobs and moves reach it. The old session continues in
 //! a slot that no job asks for.

@@ -23,6 +23,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 
 use super::Connections;
 use super::private_tmp::Phase;
+use super::replacement::SET_ASIDE;
 use crate::process::supervisor::Supervisor;
 use crate::session::SessionError;
 use crate::session::export::confinement::ends_with_job;
@@ -191,7 +192,7 @@ impl Connections {
         }
     }
 
-    /// Closes two kinds of idle session:
+    /// Closes three kinds of idle session:
     ///
     /// - Connections opened for jobs with options such as `--hide` or `--scratch`. These close after
     ///   `IDLE_TIME_MAX`, or at once if they hold an encryption key, a lock or private files. Some
@@ -199,6 +200,7 @@ impl Connections {
     ///   own idle timeout.
     /// - Connections that give a node full access to home, if the node is now configured with `restrict =
     ///   true`.
+    /// - Connections by ssh that have been replaced.
     ///
     /// Returns the time until the next check, if one is needed soon.
     pub(crate) fn end_unused_views(&self) -> Option<Duration> {
@@ -209,7 +211,7 @@ impl Connections {
         let reusable = self.empty_private_tmps();
         let mut in_use = self.views.in_use.lock();
         let mut slots = self.sessions.slots.lock();
-        slots.retain(|SlotKey { place, .. }, slot| {
+        slots.retain(|SlotKey { place, index }, slot| {
             // Another reference to the slot belongs to a thread that is connecting.
             let Some(slot) = Arc::get_mut(slot).map(|slot| slot.session.get_mut()) else {
                 return true;
@@ -231,6 +233,7 @@ impl Connections {
                 || session.export.confinement().is_borrowed(session)
                 || phase == Some(Phase::Starting);
             let has_expired = match in_use.views.get_mut(view) {
+                _ if !is_used && index & SET_ASIDE != 0 && matches!(place, Place::Ssh(..)) => true,
                 Some((_, used)) if is_used || is_kept => {
                     *used = Instant::now();
                     false

@@ -63,6 +63,8 @@ impl Iterator for EventLoop {
     fn next(&mut self) -> Option<Event> {
         if let Some(deadline) = self.shutdown_deadline {
             self.session.deaths.dismiss_all(deadline);
+            // The session stays in its slot until the next one replaces it.
+            self.session.export.files().close();
             return None;
         }
 

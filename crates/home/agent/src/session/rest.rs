@@ -6,6 +6,8 @@
 //! | idle | when those are gone | pings | open |
 //! | resting | after [`SETTLING_TIME`] | silent | closed, but still watched |
 //!
+//! Any other idle session closes home's files only while its link is down, since the node then cannot say which it no longer needs.
+//!
 //! So only a command logs in. It [wakes](Rest::wake) the session, which takes a round trip to see whether the connection still works.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +39,7 @@ pub(crate) struct Rest {
 #[derive(Debug, Default)]
 struct State {
     used: Duration,
-    /// Set during a rest.
+    /// Set during a rest, and while an idle session has lost its link.
     released: Option<ReleasedFiles>,
 }
 
@@ -62,26 +64,37 @@ impl Rest {
 
     /// Puts an idle session to rest, or ends it. Call periodically.
     pub(super) fn check(&self, session: &Arc<Session>) -> Result<(), SessionError> {
-        let Some((link, time_max)) = self.terms(session) else {
-            return Ok(());
-        };
         // A thread that is about to wake the session has a reference before it takes the lock.
         let mut state = self.state.lock();
         let is_used = session.deaths.guest_count() > 0 || session.export.confinement().is_borrowed(session);
+        if is_used && !self.is_resting() {
+            state.used = uptime();
+        }
+        let idle = uptime().saturating_sub(state.used);
+        let is_due = !self.is_resting() && idle >= SETTLING_TIME.get();
+
+        if is_due && session.outages.contact().is_unreachable() {
+            let files = session.export.files();
+            state.released.get_or_insert_with(|| files.release());
+        } else if !self.is_resting() {
+            self.reopen_files(session, &mut state);
+        }
+
+        let Some((link, time_max)) = self.terms(session) else {
+            return Ok(());
+        };
         link.set_redials(is_used);
         if is_used {
-            if !self.is_resting() {
-                state.used = uptime();
-            }
             return Ok(());
         }
 
-        let idle = uptime().saturating_sub(state.used);
-        let is_due = !self.is_resting() && idle >= SETTLING_TIME.get();
         // A node that has not heard of the rest does not wait for long.
         if idle >= time_max || is_due && !session.outages.contact().is_connected() {
             session.deaths.retire(&SessionError::Idle);
-        } else if is_due && let Some(released) = session.export.files().rest() {
+        } else if is_due
+            && state.released.is_none()
+            && let Some(released) = session.export.files().rest()
+        {
             session.deaths.kill_orphans(&WeakPart::new(session))?;
             link.rest(time_max);
             afield_linux::process::release_freed_memory();
@@ -95,6 +108,7 @@ impl Rest {
     /// Prepares the session for use. Returns its link instead if that has to be [resumed](Carrier::resume) first.
     pub(crate) fn wake<'a>(&self, session: &'a Session) -> Result<(), &'a Carrier> {
         let Some((link, time_max)) = self.terms(session) else {
+            self.reopen(session);
             return Ok(());
         };
         let mut state = self.state.lock();
@@ -117,13 +131,22 @@ impl Rest {
         self.begin_use(session, &mut self.state.lock());
     }
 
+    /// Like [`wake`](Self::wake), for a session that may not rest.
+    pub(crate) fn reopen(&self, session: &Session) {
+        self.reopen_files(session, &mut self.state.lock());
+    }
+
     fn begin_use(&self, session: &Session, state: &mut State) {
         state.used = uptime();
+        self.reopen_files(session, state);
+        // The event loop lets the link reconnect again.
+        session.guests.poller().wake();
+    }
+
+    fn reopen_files(&self, session: &Session, state: &mut State) {
         if let Some(released) = state.released.take() {
             session.export.files().wake(released);
             self.is_resting.store(false, Ordering::Release);
         }
-        // The event loop lets the link reconnect again.
-        session.guests.poller().wake();
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use afield_dial::login::Daemon;
+use afield_dial::login::routes::Route;
 use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_sync::{Mutex, rank};
@@ -17,8 +19,15 @@ use crate::process::lives::Life;
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
     /// Held while connecting to the node, so that other threads wait for the result.
-    pub connecting: Mutex<(), rank::Connecting>,
+    pub connecting: Mutex<Reached, rank::Connecting>,
     pub session: Mutex<Option<Arc<Session>>, rank::SessionSlot>,
+}
+
+/// Where the login of a slot's session has led.
+#[derive(Debug, Default)]
+pub(crate) struct Reached {
+    pub route: Option<Route>,
+    pub daemon: Option<Daemon>,
 }
 
 impl Slot {

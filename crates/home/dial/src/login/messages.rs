@@ -54,6 +54,12 @@ impl Read for Pausing {
     }
 }
 
+/// Returns whether a line is part of OpenSSH's advice about an older server. That asks for no visit, and explains no failure.
+pub(super) fn is_advice(line: &str) -> bool {
+    const PHRASES: [&str; 4] = ["post-quantum", "decrypt later", "openssh.com/", "openssh.org/"];
+    line.starts_with("** ") && PHRASES.iter().any(|phrase| line.contains(phrase))
+}
+
 impl Messages {
     /// Returns whether the command has printed a link, which the user may have to visit.
     pub fn has_link(&self) -> bool {
@@ -61,7 +67,7 @@ impl Messages {
             .lock()
             .lines
             .iter()
-            .any(|line| line.contains("https://") || line.contains("http://"))
+            .any(|line| !is_advice(line) && (line.contains("https://") || line.contains("http://")))
     }
 
     /// Starts a thread that records the standard error of a login command such as ssh. Each line is also
@@ -126,6 +132,15 @@ impl Messages {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_link_to_visit_counts() {
+        let messages = Messages::default();
+        messages.add("** The server may need to be upgraded. See https://openssh.com/pq.html\r\n");
+        assert!(!messages.has_link());
+        messages.add("** To authenticate, visit https://sso.invalid/1");
+        assert!(messages.has_link());
+    }
 
     #[test]
     fn the_newest_lines_are_retained() {

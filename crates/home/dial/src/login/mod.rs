@@ -20,8 +20,10 @@
 //! | a keyword known to `explained`, and details | the bootstrap failed for this reason |
 
 pub mod askpass;
+pub mod credentials;
 pub mod messages;
 mod program;
+pub mod routes;
 pub mod ssh;
 pub mod waiters;
 
@@ -37,6 +39,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::daemon;
 use afield_link::devices::GPU_VARIABLES;
 use afield_link::secure::Fingerprint;
+use afield_linux::Timer;
 use afield_proto::place::Shell;
 use rustix::process::Signal;
 
@@ -54,6 +57,9 @@ const ELSEWHERE: &str = "the login has reached another machine";
 /// A configured login command such as `srun` may wait in a batch queue. Its first line therefore has no
 /// timeout while an afield command still waits for the node.
 pub const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Lets tests shorten that for a login's first line.
+const SHELL_TIME_MAX: Timer = Timer::new("login", LOGIN_TIME_MAX, Duration::from_secs(2));
 
 /// Timeout for a login that has shown the user a link.
 const VISIT_TIME_MAX: Duration = Duration::from_secs(600);
@@ -222,10 +228,24 @@ pub struct Login {
 #[derive(Debug)]
 pub struct Bridge {
     pub stream: TcpStream,
-    /// The fingerprint of the daemon's key.
+    pub daemon: Daemon,
+}
+
+/// The node daemon that a login has reached.
+#[derive(Debug, Clone)]
+pub struct Daemon {
+    /// The fingerprint of its key, which belongs to the account.
     pub key: Fingerprint,
-    /// Lets a later login find the same daemon.
+    /// Lets a later login find the same daemon. Its first two fields are the machine's name and boot id.
     pub locator: String,
+}
+
+impl Daemon {
+    /// Returns whether both run in the same account of the same machine.
+    pub fn is_beside(&self, other: &Self) -> bool {
+        let [one, another] = [self, other].map(|it| it.locator.split(':').take(2));
+        self.key == other.key && one.eq(another)
+    }
 }
 
 /// A connection to a remote shell, used to upload afield and start the node's daemon. Afterwards, the same
@@ -235,6 +255,11 @@ pub struct Bootstrap {
     program: Executable,
     failed: Failed,
     pub messages: Messages,
+}
+
+fn variable<'a>(environment: &'a [Vec<u8>], name: &str) -> Option<&'a [u8]> {
+    let mut entries = environment.iter();
+    entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }
 
 /// Builds a command that runs `program` with the job's `environment`. The program is looked up in the job's
@@ -398,7 +423,7 @@ fn last_lines(words: &str) -> String {
     let lines: Vec<&str> = words
         .lines()
         .map(str::trim)
-        .filter(|line| !line.is_empty())
+        .filter(|line| !line.is_empty() && !messages::is_advice(line))
         .collect();
     lines[lines.len().saturating_sub(2)..].join("; ")
 }
@@ -432,13 +457,13 @@ impl Bootstrap {
     /// Like [`await_shell`](Self::await_shell) for an ssh whose messages `poll` shows to the user.
     pub fn await_attended_shell(&mut self, poll: Poll<'_>) -> Result<(), Refusal> {
         let began = Instant::now();
-        self.await_shell(
-            Some(began + VISIT_TIME_MAX),
-            &|messages| match began.elapsed() < LOGIN_TIME_MAX || messages.has_link() {
-                true => poll(messages),
-                false => Err(timed_out(messages)),
-            },
-        )
+        self.await_shell(Some(began + VISIT_TIME_MAX), &|messages| match began.elapsed()
+            < SHELL_TIME_MAX.get()
+            || messages.has_link()
+        {
+            true => poll(messages),
+            false => Err(timed_out(messages)),
+        })
     }
 
     /// Uploads the afield executable if needed, and returns the script's next line.
@@ -500,8 +525,10 @@ impl Bootstrap {
         free.map_err(|error| error.to_string())?;
         Ok(Bridge {
             stream: self.stream,
-            key,
-            locator: locator.to_owned(),
+            daemon: Daemon {
+                key,
+                locator: locator.to_owned(),
+            },
         })
     }
 

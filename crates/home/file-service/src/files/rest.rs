@@ -28,13 +28,26 @@ impl FileService {
             return None;
         }
 
-        Some(ReleasedFiles {
-            writable: coherence.map(|it| it.rest()).unwrap_or_default(),
-            inodes: self.tree.inodes.close_all(),
-        })
+        Some(self.release())
     }
 
-    /// Call before the first guest after a [`rest`](Self::rest).
+    /// Like [`rest`](Self::rest) for a node that is out of reach. The files that it has not closed stay open.
+    pub fn release(&self) -> ReleasedFiles {
+        self.open_files.suspend_all();
+        ReleasedFiles {
+            writable: self.cache.coherence().map(|it| it.rest()).unwrap_or_default(),
+            inodes: self.tree.inodes.close_all(),
+        }
+    }
+
+    /// Closes the descriptors that remain when a session has ended.
+    pub fn close(&self) {
+        self.names.spares.clear();
+        self.deferral.sources.take_back(u64::MAX);
+        self.release();
+    }
+
+    /// Call before the first guest after a [`rest`](Self::rest) or [`release`](Self::release).
     pub fn wake(&self, released: ReleasedFiles) {
         for inode in released.inodes.iter().filter_map(Weak::upgrade) {
             if let Err(errno) = self.tree.descriptor_of(&inode) {

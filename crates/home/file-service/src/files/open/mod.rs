@@ -184,8 +184,10 @@ impl OpenFiles {
         let open_files: Vec<_> = open_files.collect();
         drop(table);
 
-        open_files.iter().all(|(_, open)| open.is_cached_reader())
-            && (open_files.iter()).all(|(handle, open)| self.handles.suspend(*handle, open).is_ok())
+        let stays = |(handle, open): &&(u64, Open)| {
+            !open.is_cached_reader() || self.handles.suspend(*handle, open).is_err()
+        };
+        open_files.iter().filter(stays).count() == 0
     }
 
     /// Closes all open files and directories and releases their locks. Call when the node is gone.

@@ -1,0 +1,147 @@
+# shellcheck shell=bash
+# A session that outlasts changes at home. Each of the last functions is a test.
+set -ex
+export AFIELD_TEST_SHORT_TIMERS=settling,idle-descriptors AFIELD_LINK_GRACE_SECONDS=600
+top=$PWD
+# This saves the first upload.
+copy=afield/node-$(sha256sum < "$(command -v afield)" | cut -c 1-64)
+install -D "$(command -v afield)" "cache/$copy"
+cat > tools/sh <<'END'
+#!/bin/sh
+[ ! -e "$HOME/offline" ] || exit
+echo $$ > "$HOME/bridge"
+exec /bin/sh "$@"
+END
+chmod +x tools/sh
+
+run() { afield run --stay --on "$URL" "$@" < /dev/null; }
+cut_link() { kill -KILL "$(cat "$top/bridge")"; }
+
+start_job() {
+    rm -f begun go
+    afield run --stay --on "$URL" "$@" sh -c 'exec > begun; uname -n; until [ -e go ]; do sleep 0.05; done' < /dev/null &
+    job=$!
+    await test -s begun
+}
+finish_job() { touch go; wait $job; }
+
+# log_in NAME [KEY]: starts an ssh-agent, as a login at home does.
+log_in() {
+    export SSH_AUTH_SOCK=$top/$1
+    ssh-agent -D -a "$SSH_AUTH_SOCK" > /dev/null &
+    keys=$!
+    await sh -c 'ssh-add -l | grep -q .'
+    [ $# = 1 ] || ssh-add -q "$2"
+}
+end_keys() { kill "$1"; wait "$1" || :; }
+
+has_no_open_files() {
+    local agent
+    agent=$(afield agent status | sed -n 's/^agent \([0-9]*\) .*/\1/p')
+    [ -n "$agent" ] && ! readlink /proc/"$agent"/task/*/fd/* | grep -m 1 "^$top/disk"
+}
+
+ssh_agents() {
+    mv key secret
+    log_in morning secret
+    run true
+    end_keys $keys
+
+    # A later job without an agent does not displace the one that runs.
+    log_in noon secret
+    start_job
+    SSH_AUTH_SOCK='' run true
+    cut_link
+    finish_job
+
+    # The latest agent lacks the key.
+    noon=$keys
+    start_job
+    log_in other
+    run true
+    cut_link
+    finish_job
+    end_keys $keys
+
+    # A job waits for a login, which the next job's agent allows.
+    SSH_AUTH_SOCK=$top/noon start_job
+    end_keys $noon
+    cut_link
+    await eval 'afield nodes "$URL" | grep "afield node login"'
+    log_in evening secret
+    run true
+    finish_job
+    end_keys $keys
+}
+
+routes() {
+    mkdir -p project other/cache/afield
+    ln "cache/$copy" "other/cache/$copy"
+    sed "s|HOME=$top|&/other|g" sshd_config > other/sshd_config
+    sed -i "1i Include $top/included/*" config
+    mkdir included
+    lead_to() { echo "ProxyCommand /usr/sbin/sshd -i -f $1/sshd_config" > "$top/included/route"; }
+
+    cd project
+    printf '%s\n' 'contain = "project"' 'volumes = ["out"]' > afield.toml
+    afield init --approve
+    start_job
+
+    # Another way to the same machine keeps the container.
+    lead_to "$top"
+    equal "$(run uname -n 2> ../said)" "$(cat begun)"
+    not grep 'another machine' ../said
+
+    # The running job stays where it is.
+    lead_to "$top/other"
+    run touch out/second 2> ../said
+    grep 'now leads to another machine.*running jobs' ../said
+    finish_job
+    find ../other -name second | grep .
+
+    # The session is idle.
+    rm ../included/route
+    run sh -c 'test ! -e out/second' 2> ../said
+    grep 'now leads to another machine' ../said
+    await eval '[ "$(afield agent status | grep -c "^node ")" = 1 ]'
+}
+
+disks() {
+    mkdir disk
+    cd disk
+    echo data > file
+
+    # The session ends.
+    start_job
+    run cat file
+    not has_no_open_files
+    kill -KILL "$(cut -d ' ' -f 2 "$top"/cache/afield/node-*/daemon)" "$(cat "$top/bridge")"
+    not wait $job
+    await has_no_open_files
+
+    # The session stays, in order to end a killed job's processes. The job has no child, which would outlive it.
+    afield run --stay --on "$URL" sh -c ': > alone; exec sleep 1000' < /dev/null &
+    job=$!
+    await test -e alone
+    run cat file
+    touch "$top/offline"
+    cut_link
+    kill -KILL $job
+    await has_no_open_files
+    rm "$top/offline"
+    equal "$(run cat file)" data
+
+    # The node would keep that session for its grace period.
+    daemon=$(cut -d ' ' -f 2 "$top"/cache/afield/node-*/daemon)
+    mapfile -t sessions < <(pgrep -P "$daemon")
+    afield agent stop
+    kill -KILL "$daemon" "${sessions[@]}" || :
+}
+
+domain_users() {
+    for user in 'me@corp.example' 'CORP\me'; do
+        not afield run --on "$user@${URL#ssh://}" true 2> said
+        grep -F "ssh -l '$user' $URL true" said
+        await eval 'tr -s "\\\\" < sshd.log | grep -F "Invalid user $user from"'
+    done
+}
