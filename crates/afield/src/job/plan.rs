@@ -147,8 +147,7 @@ pub fn plan(
             }
             text => text.clone().filter(|_| !arguments.reports.quiet),
         },
-        keeps_tmpdir: container.is_some()
-            && !arguments.view.private_tmp
+        keeps_tmpdir: container.as_ref().is_some_and(|it| !it.is_apart)
             && temporary::is_kept(facts, added.root.as_deref(), &view),
         project: added.root,
         copies: added.copies,
