@@ -108,7 +108,7 @@ const OWN: &str = "
 # - If a job and a program here claim the same name at the same moment, such as a lock file, the job ends with status 125.
 #   So it does if both change a file while the link is down. Both keep their data.
 # - Programs that each write a file and then look for the other's may both find nothing, and nobody is told.
-# - A job's file may appear with a time a moment in the past, which a loop around `find -newer` can miss.
+# - A job's file may appear with a time a moment in the past, which a running make or a loop around `find -newer` here can miss.
 # Remove \".\" if a job coordinates with a program on this machine in such a way.
 # A file that you list by itself, such as \"db.sqlite3\", is also locked without waiting. Its locks still exclude every other program.
 ";
