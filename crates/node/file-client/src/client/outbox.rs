@@ -179,6 +179,8 @@ impl Client {
             // The file may get another ID, under which an open would not find its lease.
             self.return_lease(inode);
             self.own_sizes.forget(inode);
+            // The file gets another ID at its next lookup, and an open of that would wait for the lease.
+            self.return_lease(inode);
             let handles = self.caches.forget(inode);
             self.close(handles);
         }
