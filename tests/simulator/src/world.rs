@@ -505,10 +505,13 @@ impl<'a> World<'a> {
                 checked.map_err(|text| (seen.begun, on_node(text)))?;
             }
             let number = |file| session.numbers.get(&file).copied().unwrap_or(file);
+            // A node that has lost its lease may grant a lock once more, which then ends the job without any effect.
+            let may_overlap = self.has_named_file && session.failure.is_some();
             locks.extend(
                 state
                     .locks
                     .iter()
+                    .filter(|_| !may_overlap)
                     .map(|&(file, start, end)| (number(file), start, end)),
             );
         }
