@@ -33,8 +33,9 @@ impl Client {
         match self.caches.holdings.role(exchange.inode(), creator) {
             // A database's journal is as private as a build step's files.
             Holder::Nobody => self
-                .is_for_companion(exchange)
-                .then_some(Holder::Step(creator.job)),
+                .database_lease(exchange)
+                .filter(|lease| lease.has_waited_for_journal)
+                .map(|_| Holder::Step(creator.job)),
             holder => Some(holder),
         }
     }
