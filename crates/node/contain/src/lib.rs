@@ -38,6 +38,7 @@
 //! | A script has started the job, which has a terminal. | A zombie leads its process group. |
 //! | A member signals its own group. | The caller at home does not get the signal. |
 //! | A member reads home's terminal after the first process has ended. | `EIO`, as in the background |
+//! | `/dev/tty` of a job that uses home's terminal | It is a symbolic link. |
 //! | `F_OFD_GETLK` | It names no holder. |
 //! | The absolute path of one of home's sockets exceeds 107 bytes. | `ENAMETOOLONG` |
 //! | An `inotify` descriptor | It is a socket. Each `read` returns one event, and `FIONREAD` gives the size of that. |

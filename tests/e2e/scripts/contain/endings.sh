@@ -43,6 +43,7 @@ stop_from_inside() {
     start --private-tmp sh server apart
     run sh -c 'setsid sh server left > /dev/null 2>&1 &'
     are_up apart left
+    fails 125 'cannot reach the agent' run env AFIELD_RUNTIME_DIR="$PWD/none" afield stop
     run afield stop
     await is_idle
     have_saved apart left

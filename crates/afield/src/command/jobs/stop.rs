@@ -30,6 +30,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
     let runtime = settings.runtime();
     let all = agents::processes(&runtime)?;
+    if all.is_empty() && nested::is_contained() {
+        return Err(Failure::internal(
+            "this contained job cannot reach the agent that has started it: run `afield stop` at home",
+        ));
+    }
+
     let (jobs, project) = match pid {
         Some(pid) => (beside(pid, &all, settings)?, None),
         None => {
