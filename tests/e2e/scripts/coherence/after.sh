@@ -61,6 +61,14 @@ t = [threading.Thread(target=lambda i=i: [(open(f'w/d/{i}.{k}', 'w').write('x' *
 t = [threading.Thread(target=lambda i=i: [(os.pwrite(1000, b'y' * 10, i * 1000 + k * 10), os.pread(1000, 20, i * 1000), os.fstat(1000)) for k in range(40)]) for i in range(4)]; os.dup2(os.open('w/d/f', os.O_RDWR), 1000); [x.start() for x in t]; [x.join() for x in t]; print(os.lseek(1000, 0, 2), file=sys.stderr); os.close(1000)
 os.unlink('w/d/f')
 """.strip().split('\n')
+
+def agrees(job, home):
+    if job == home or not os.environ.get('AFIELD_OWN') or str in (type(job), type(home)):
+        return job == home
+    # A node chooses the times in an own directory, but for the ctime. After a stall, a change gets the time of its arrival.
+    delay = home[-1] - job[-1]
+    return delay >= 0 and job[:4] == home[:4] and (job[:-1] == home[:-1] or delay > 0.9e9)
+
 g = subprocess.Popen(
     os.environ['AF'].split() + ['python3', 'g.py'],
     stdin=subprocess.PIPE,
@@ -73,7 +81,7 @@ for step in steps:
     seen, home = json.loads(g.stdout.readline()), see()
     for one in seen:
         for name in one:
-            if one[name] != home[name]:
+            if not agrees(one[name], home[name]):
                 print(name, one[name], home[name], step)
 print(len(steps))
 g.stdin.close()
