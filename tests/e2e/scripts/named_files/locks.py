@@ -132,6 +132,13 @@ def mixing():
                 print(first, second, is_same, try_lock(second, other))
                 for descriptor in {file, other}: os.close(descriptor)
 
+def peeking(name):
+    """Closes a reader of the file between its locks, as the sqlite3 shell does."""
+    for _ in range(5):
+        reader, file = os.open(name, os.O_RDONLY), os.open(name, os.O_RDWR)
+        lock(name, file); increment(file); os.close(reader)
+        print(count(name, file)); os.close(file)
+
 # Scenes.
 
 def counters(*run):

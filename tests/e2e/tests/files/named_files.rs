@@ -78,6 +78,18 @@ fn locks_within_the_job_conflict_as_they_do_natively() {
 }
 
 #[test]
+fn closing_a_reader_does_not_wait_for_the_jobs_own_lease() {
+    let mut arena = arena(|_| {});
+    let node = arena.node_address();
+    for (name, options) in [("posix.plain", "--stay"), ("posix.contained", "--contain")] {
+        let command =
+            format!("touch {name}; afield run --on {node} {options} --own {name} {SCRIPT} peeking {name}");
+        assert_eq!(arena.output(&command), "1\n3\n5\n7\n9\n", "{options}");
+    }
+    arena.expect_clean();
+}
+
+#[test]
 fn locks_and_opens_rarely_wait() {
     let mut arena = arena(|_| {});
     arena.prepare("mkfifo go");

@@ -625,6 +625,7 @@ impl FileService {
             Opcode::Flush => return self.open_files.flush(request),
             Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
                 cache.prepare_lock(header.inode);
+                open_files.prepare_lock(request.clone())?;
                 lock_memory::prepare_lock(self, request.clone())?;
                 return locks::lock(self, request, opcode, reply);
             }

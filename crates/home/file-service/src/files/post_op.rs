@@ -120,10 +120,7 @@ impl PostOp<'_> {
             Opcode::Flush | Opcode::Sync => {
                 // Both records begin with the handle.
                 if let Ok(handle) = request.record::<u64>()
-                    && self
-                        .open_files
-                        .open_file(handle, inode)
-                        .is_ok_and(|file| file.writes())
+                    && self.open_files.is_writer(handle, inode)
                 {
                     after.extend(self.post_op_attributes(inode, 0));
                 }

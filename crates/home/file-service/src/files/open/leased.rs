@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use afield_abi::fuse::{OpenReply, OpenRequest, RequestHeader};
+use afield_abi::fuse::{LOCK_ASYNC, LockRequest, OpenReply, OpenRequest, RequestHeader};
 use afield_link::deferred::is_deferred;
-use afield_link::lock_leases::OPEN_LEASE;
+use afield_link::lock_leases::{LOCK_LEASE, OPEN_LEASE};
 use afield_linux::Pid;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use super::{Inode, OpenFiles, Result};
+use crate::files::decode::RequestCursor;
 use crate::files::lock_memory::leased;
 
 impl OpenFiles {
@@ -30,6 +31,17 @@ impl OpenFiles {
             Err(Errno::AGAIN) if self.handles.suspend_readers(inode) => take(),
             result => result,
         }
+    }
+
+    /// Keeps a lock that is executed in order from waiting for the node's own lease, whose return is queued behind it. That would happen
+    /// if its handle has to be reopened. A node that locks through such a handle does not use the lease.
+    pub(in crate::files) fn prepare_lock(&self, mut request: RequestCursor<'_>) -> Result<()> {
+        let (record, inode): (LockRequest, _) = (request.record()?, request.header.inode);
+        let is_in_order = record.flags & (LOCK_ASYNC | LOCK_LEASE) != 0;
+        if is_in_order && matches!(self.handles.find(record.handle, inode), Ok(Err(_))) {
+            self.lock_leases.end(inode);
+        }
+        Ok(())
     }
 
     /// Returns whether any session has a lease on `inode`, which an open would break.

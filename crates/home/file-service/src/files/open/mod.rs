@@ -251,6 +251,11 @@ impl OpenFiles {
         }
     }
 
+    /// Returns whether a handle is open for writing. Unlike other uses, this reopens no idle file, and so cannot wait for a lease.
+    pub(super) fn is_writer(&self, handle: u64, inode: u64) -> bool {
+        matches!(self.handles.find(handle, inode), Ok(Ok(Open::File(file))) if file.writes)
+    }
+
     /// Returns the open directory behind a FUSE file handle, or `EBADF` for a regular file.
     pub(super) fn open_listing(&self, handle: u64, inode: u64) -> Result<Arc<OpenDirectory>> {
         match self.open_any(handle, inode)? {
