@@ -147,13 +147,19 @@ fn jobs_that_do_not_walk_are_not_sent_the_tree() {
     });
 }
 
-/// The tree has more files than the kernel's queue holds events.
 #[test]
 fn a_search_at_home_leaves_the_tree_cached() {
     with_tree("python3 make.py 100 180", |arena| {
         let sizes = "find tree -size +1c";
         waits(arena, sizes);
-        arena.prepare("grep -r needle tree || true; echo needle > tree/d77/f7");
+
+        // The whole tree has more files than the kernel's queue holds events, and a busy machine may not run the agent in time.
+        // A job makes it read the queue.
+        for digits in ["02468", "13579"] {
+            arena.prepare(&format!("grep -r needle tree/*[{digits}] || true"));
+            waits(arena, "true");
+        }
+        arena.prepare("echo needle > tree/d77/f7");
         let count = waits(arena, sizes);
         assert!(count <= 10, "{count}");
     });
