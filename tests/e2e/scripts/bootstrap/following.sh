@@ -96,6 +96,7 @@ routes() {
     lead_to "$top/other"
     run touch out/second 2> ../said
     grep 'now leads to another machine.*running jobs' ../said
+    not grep 'shares the volume' ../said
     finish_job
     find ../other -name second | grep .
 
@@ -120,7 +121,7 @@ disks() {
     await has_no_open_files
 
     # The session stays, in order to end a killed job's processes. The job has no child, which would outlive it.
-    afield run --stay --on "$URL" sh -c ': > alone; exec sleep 1000' < /dev/null &
+    afield run --stay --on "$URL" sh -c ': > alone; exec sleep 1001' < /dev/null &
     job=$!
     await test -e alone
     run cat file
@@ -128,14 +129,10 @@ disks() {
     cut_link
     kill -KILL $job
     await has_no_open_files
+    pgrep -fx 'sleep 1001'
     rm "$top/offline"
+    await not pgrep -fx 'sleep 1001'
     equal "$(run cat file)" data
-
-    # The node would keep that session for its grace period.
-    daemon=$(cut -d ' ' -f 2 "$top"/cache/afield/node-*/daemon)
-    mapfile -t sessions < <(pgrep -P "$daemon")
-    afield agent stop
-    kill -KILL "$daemon" "${sessions[@]}" || :
 }
 
 domain_users() {

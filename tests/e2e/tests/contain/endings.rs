@@ -21,6 +21,27 @@ fn scenario(mode: Mode, function: &str) {
     arena.expect_clean();
 }
 
+#[test]
+fn stop_waits_for_a_node_without_contact() {
+    let mut arena = Arena::new(Mode::TCP);
+    arena.set_grace("120");
+    arena.start_node();
+    arena.output("echo 'contain = \"project\"' > afield.toml; afield init --approve");
+    let saves = "trap 'echo data > saved; exit' TERM; echo ready; while :; do sleep 0.05; done";
+    let mut server = arena.start(&arena.afield(&["run", "--on", "node", "sh", "-c", saves]));
+    server.until_output("ready");
+
+    arena.set_network_up(false);
+    let stop = arena.start(&arena.afield(&["stop"]));
+    arena.output("await sh -c 'afield log | grep -q \"no contact\"'");
+    arena.set_network_up(true);
+
+    stop.wait().expect_exit(0);
+    server.wait();
+    assert_eq!(arena.output("cat saved"), "data\n");
+    arena.expect_clean();
+}
+
 modes! {
     stop_terminates_every_process: |mode| scenario(mode, "stop_reaches_every_process");
     stop_works_inside_a_container: |mode| scenario(mode, "stop_from_inside");

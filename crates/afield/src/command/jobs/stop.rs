@@ -67,7 +67,8 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
         std::thread::sleep(POLL_INTERVAL);
         (Instant::now() < deadline).then_some(()).ok_or_else(|| {
             Failure::internal(
-                "the container has not ended after SIGKILL: see `afield ps`, and `afield ps --links` for its node",
+                "the container has not ended yet: see `afield ps`. If `afield ps --links` shows no contact with its node, \
+                 its processes get SIGTERM as soon as that is back",
             )
         })
     };

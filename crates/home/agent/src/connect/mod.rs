@@ -17,6 +17,7 @@ mod volumes;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use afield_dial::login::credentials::RecentCredentials;
@@ -293,6 +294,8 @@ impl Connections {
             .prompt
             .get_or_init(|| Arc::clone(&prompt));
         if let Some(old) = slot.session().filter(|old| is_elsewhere || !is_current(old)) {
+            let is_former = &old.outages.contact().is_former;
+            is_former.store(is_elsewhere, Ordering::Relaxed);
             self.set_aside(place, old);
         }
         *slot.session.lock() = Some(Arc::clone(&session));

@@ -8,6 +8,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use afield_link::contain::SessionMarks;
 use afield_linux::Pid;
@@ -69,7 +70,10 @@ impl Projects {
             others
         };
         let mut sessions = all.all();
-        sessions.retain(|other| other.link.name() == tenant.node && !other.guests.is_over());
+        sessions.retain(|other| {
+            let is_former = other.outages.contact().is_former.load(Ordering::Relaxed);
+            other.link.name() == tenant.node && !other.guests.is_over() && !is_former
+        });
         let deputies = sessions.iter().flat_map(|other| other.guests.all_deputies());
         let running = deputies.filter(|deputy| !deputy.phase().is_ending());
         others.extend(running.filter_map(|it| Some((it.pid, Arc::clone(it.job_record.tenant.get()?)))));

@@ -1,6 +1,7 @@
 //! Ends jobs as a shutdown does: for `afield stop`, and before the agent exits.
 //!
-//! The signals go through the deputies, so that a job that is frozen, stopped or without contact reacts as it does to `kill`.
+//! The signals go through the deputies, so that a job that is frozen or stopped reacts as it does to `kill`. A job without contact gets
+//! `SIGTERM` when its node is back, and its time begins then.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -51,12 +52,20 @@ impl Listener {
 
         // A job's daemons get a new deputy when its first process ends.
         for send in [terminate, |pid| process::kill(pid, libc::SIGKILL)] {
-            let (began, mut signalled) = (Instant::now(), HashSet::new());
+            let (mut began, mut signalled) = (Instant::now(), HashSet::new());
             while began.elapsed() < TERMINATION_TIME_MAX {
                 let mut left = sessions.deputies();
                 left.retain(|deputy| records.iter().any(|job| Arc::ptr_eq(job, &deputy.job_record)));
                 if left.is_empty() {
                     return Ok(());
+                }
+
+                let is_away = |session: &Arc<Session>| {
+                    session.outages.contact().is_unreachable()
+                        && left.iter().any(|it| session.guests.deputy(it.pid).is_some())
+                };
+                if sessions.all().iter().any(is_away) {
+                    began = Instant::now();
                 }
 
                 for deputy in left.iter().filter(|it| !it.is_dead() && signalled.insert(it.pid)) {

@@ -8,7 +8,7 @@
 //!
 //! Any other idle session closes home's files only while its link is down, since the node then cannot say which it no longer needs.
 //!
-//! So only a command logs in. It [wakes](Rest::wake) the session, which takes a round trip to see whether the connection still works.
+//! So only a command logs in, unless the node has yet to hear that a job has ended. The command [wakes](Rest::wake) the session, which takes a round trip to see whether the connection still works.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -83,8 +83,10 @@ impl Rest {
         let Some((link, time_max)) = self.terms(session) else {
             return Ok(());
         };
-        link.set_redials(is_used);
-        if is_used {
+        // An abandoned server still uses its volume. The next job must join this session, and so start after that server's end.
+        let has_abandoned = session.deaths.has_abandoned_guests();
+        link.set_redials(is_used || has_abandoned);
+        if is_used || has_abandoned && idle < time_max {
             return Ok(());
         }
 

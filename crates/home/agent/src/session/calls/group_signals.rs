@@ -37,7 +37,9 @@ impl Calls {
         if code == afield_link::contain::SI_GROUP && deputy.pid != deputy.job {
             return Ok(self.link.node().signal(deputy.pid, info)?);
         }
-        if self.outages.handle_signal_if_unreachable(deputy, signal)? {
+        // `afield stop` waits for the node, so that the processes can save their data.
+        let may_wait = code == afield_link::contain::SI_MEMBERS;
+        if !may_wait && self.outages.handle_signal_if_unreachable(deputy, signal)? {
             return Ok(());
         }
         if (signal, code) == (libc::SIGCHLD, libc::CLD_STOPPED) {

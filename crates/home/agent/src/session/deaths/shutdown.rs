@@ -20,11 +20,15 @@ impl Deaths {
     /// Ends a session that has no deputies. If its node still runs abandoned guests, the session first keeps
     /// reconnecting to have them killed. The node would otherwise keep them for the whole grace period.
     pub(crate) fn retire(&self, why: &SessionError) {
-        let has_abandoned = !self.fencing.fence.evicted().is_empty();
-        match self.drains().count() > 0 || has_abandoned && !ends_with_job(self.export.view()) {
+        match self.drains().count() > 0 || self.has_abandoned_guests() {
             true => self.fencing.is_retired.store(true, Ordering::Release),
             false => self.guests.ending().end(why),
         }
+    }
+
+    /// Returns whether the node may still run guests that have ended at home, and has to be reached for that.
+    pub(crate) fn has_abandoned_guests(&self) -> bool {
+        !self.fencing.fence.evicted().is_empty() && !ends_with_job(self.export.view())
     }
 
     /// Waits for an ended session's file requests, then closes its files and releases their locks. This precedes

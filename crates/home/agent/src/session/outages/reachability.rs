@@ -60,6 +60,8 @@ pub(crate) struct Reachability {
     is_long: AtomicBool,
     /// Whether the jobs have been notified that the user must log in.
     has_asked: AtomicBool,
+    /// Whether the node's name has come to lead to another machine.
+    pub(crate) is_former: AtomicBool,
     pub(crate) prompt: OnceLock<Arc<LoginPrompt>>,
     /// The messages that the jobs have got for it.
     shown_prompt: Mutex<Vec<String>>,
@@ -112,6 +114,7 @@ impl Reachability {
             is_lost: AtomicBool::default(),
             is_long: AtomicBool::default(),
             has_asked: AtomicBool::default(),
+            is_former: AtomicBool::default(),
             prompt: OnceLock::new(),
             shown_prompt: Mutex::default(),
             times: Mutex::default(),
