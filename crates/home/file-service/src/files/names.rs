@@ -259,8 +259,13 @@ impl Names {
         });
         if request.header.pid == Pid::NONE {
             // Not a guest: sandbox setup looks up every file system, and must not keep them busy.
-            inode.close();
             parent.close();
+
+            // A guest may have just looked the file up, and must be able to open it even if it loses its name.
+            let is_prefetch = request.header.unique == super::PREFETCH_ID;
+            if !is_prefetch || inode.is_directory() || !self.tree.was_already_known(inode.id) {
+                inode.close();
+            }
         }
         Ok(())
     }

@@ -121,6 +121,8 @@ pub struct Client {
     dates: Dates,
     /// The time since which home has owed a reply to a deferred request and sent none.
     unconfirmed_since: Instant,
+    /// When home has last answered `ESTALE`, after which the kernel looks the path up again.
+    stale_at: Option<Instant>,
     /// The number of open files up to which home allows further opens to be deferred.
     opens_max: usize,
     /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
@@ -167,6 +169,7 @@ impl Client {
             clock: HomeClock::default(),
             dates: Dates::default(),
             unconfirmed_since: now,
+            stale_at: None,
             opens_max: 0,
             has_rejection: false,
             locks: Locks::default(),

@@ -9,6 +9,8 @@
 //! After a guest writes to a file without waiting for home, prefetched replies about that file may be stale.
 //! The node rejects them until the kernel forgets the inode.
 
+use std::time::Duration;
+
 use afield_abi::fuse::{
     AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, RequestHeader, StatxReply, open_reply_flag,
 };
@@ -31,6 +33,9 @@ use crate::table::Forwarded;
 
 /// Maximum length of a symbolic link's target on Linux.
 const LINK_BYTES_MAX: usize = 4096;
+
+/// The time after `ESTALE` in which a lookup may be the kernel's retry.
+const RETRY_TIME: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Records that a guest takes a lock or reads a message, from which it may learn of another client's change to a shared
@@ -151,6 +156,8 @@ impl Client {
                     .prefetched
                     .list(exchange.inode(), offset, size as usize, plus)?)
             }
+            // The kernel retries only once. Home keeps a file reachable after a guest's lookup, but not after a prefetched one.
+            Opcode::Lookup if self.stale_at.is_some_and(|then| self.now < then + RETRY_TIME) => return None,
             // Its prefetched error stands for an empty list.
             Opcode::ListExtended => return None,
             // This is `SEEK_END`, which home may refuse.

@@ -143,6 +143,9 @@ impl Client {
         }
 
         let (thread, error) = (request.thread, reply.error);
+        if error == -libc::ESTALE {
+            self.stale_at = Some(self.now);
+        }
         if matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait) && error == 0 {
             self.locks.granted(request.inode, reply.unique);
         }

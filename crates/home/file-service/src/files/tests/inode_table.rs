@@ -4,12 +4,13 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Barrier;
 
 use afield_abi::fuse::{
-    BatchForgetRequest, ForgetOne, Opcode, ROOT_INODE, ReadRequest, SetAttributesRequest, set_flag,
+    BatchForgetRequest, EntryReply, ForgetOne, Opcode, ROOT_INODE, ReadRequest, ReplyHeader, RequestHeader,
+    SetAttributesRequest, set_flag,
 };
-use afield_linux::Errno;
-use zerocopy::IntoBytes;
+use afield_linux::{Errno, Pid};
+use zerocopy::{FromBytes, IntoBytes};
 
-use super::{Client, z};
+use super::{Client, encode, record, z};
 use crate::files::Counts;
 
 #[test]
@@ -28,6 +29,31 @@ fn inodes_are_dropped_when_all_lookups_are_forgotten() {
     assert_eq!(client.attributes(again), Err(Errno::ESTALE));
     client.forget(ROOT_INODE, u64::MAX);
     client.attributes(ROOT_INODE).unwrap();
+}
+
+#[test]
+fn a_prefetch_leaves_a_guests_file_reachable() {
+    let client = Client::new();
+    std::fs::write(client.path("f"), "").unwrap();
+    let look_up = |unique, pid| {
+        let mut request = encode(
+            Opcode::Lookup as u32,
+            ROOT_INODE,
+            (client.uid, client.gid),
+            &[&z("f")],
+        );
+        let (header, _) = RequestHeader::mut_from_prefix(&mut request).unwrap();
+        (header.unique, header.pid) = (unique, pid);
+
+        let mut reply = Vec::new();
+        client.service.handle(&request, &mut reply);
+        record::<EntryReply>(&reply[size_of::<ReplyHeader>()..]).inode
+    };
+
+    let inode = look_up(2, Pid::current());
+    assert_eq!(look_up(crate::files::PREFETCH_ID, Pid::NONE), inode);
+    std::fs::remove_file(client.path("f")).unwrap();
+    client.open(inode, libc::O_WRONLY).unwrap();
 }
 
 #[test]
