@@ -6,6 +6,9 @@ use afield_e2e::{Arena, require, script};
 
 use crate::common::trees::{arena, job, trips};
 
+/// Makes the node choose the times. A build alone may not, since a busy machine starts programs more slowly than home answers.
+const SCRATCH: &str = "for n in $(seq 200); do echo >> scratch; test -s scratch; done";
+
 fn distant_arena() -> Arena {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(5));
@@ -69,20 +72,19 @@ fn decides_as_natively(tool: &str) {
     let run = |script: &str| {
         arena.run(&job(&arena, "--own .", script)).expect_exit(0);
     };
-    run(&format!("bash builds.sh {tool} there > remote"));
+    run(&format!("{SCRATCH}; bash builds.sh {tool} there > remote"));
     arena.prepare("diff native remote >&2");
     expect_predictions(&arena);
 
     // Each side agrees with what the other has built, and notices its edits.
     let rebuilds =
         |names| format!("cd there; : > built; {tool} > /dev/null; test \"$(xargs < built)\" = '{names}'");
-    let scratch = "for n in $(seq 9); do echo >> there/scratch; test -s there/scratch; done";
     arena.prepare(&rebuilds(""));
-    run(&format!("{scratch}; echo job >> there/a.c"));
+    run(&format!("{SCRATCH}; echo job >> there/a.c"));
     arena.prepare(&rebuilds("a.o all"));
     run(&rebuilds(""));
     arena.prepare("echo home >> there/b.c");
-    run(&format!("{scratch}; {}", rebuilds("b.o all")));
+    run(&format!("{SCRATCH}; {}", rebuilds("b.o all")));
     arena.prepare(&rebuilds(""));
     arena.expect_clean();
 }
@@ -103,8 +105,8 @@ fn git_and_tar_see_no_change_that_nobody_has_made() {
     arena.write("archives.sh", script!("holding/archives.sh"));
     arena.prepare("bash -o pipefail archives.sh here > native 2>&1");
 
-    let script = "bash -o pipefail archives.sh there > remote 2>&1";
-    let outcome = arena.run(&job(&arena, "--own .", script));
+    let script = format!("{SCRATCH}; bash -o pipefail archives.sh there > remote 2>&1");
+    let outcome = arena.run(&job(&arena, "--own .", &script));
     arena.prepare("diff native remote >&2 && cd there && git diff --exit-code");
     outcome.expect_exit(0);
     expect_predictions(&arena);
