@@ -139,7 +139,7 @@ impl Terminal {
     pub fn until_reading(&self) {
         let session = self.pid();
         let awaits = |process: &Process| process.session == session && process.is_reading_terminal();
-        let found = self.watch.until_some(BOUND, awaits);
+        let found = self.watch.until_some(afield_runner::time_limit(BOUND), awaits);
         assert!(
             found.is_some(),
             "no process waits for keys:\n{}",
@@ -192,7 +192,7 @@ impl Terminal {
     /// Waits until the screen contains `text`.
     #[track_caller]
     pub fn until(&self, text: &str) {
-        let deadline = Instant::now() + BOUND;
+        let deadline = Instant::now() + afield_runner::time_limit(BOUND);
         while !self.text().contains(text) {
             if Instant::now() > deadline {
                 let hint = self.watch.describe();
@@ -259,7 +259,7 @@ fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>, output: &M
 }
 
 fn wait_for(mut child: Child, watch: &Watch) -> (Ended, Vec<String>) {
-    let deadline = Instant::now() + BOUND;
+    let deadline = Instant::now() + afield_runner::time_limit(BOUND);
     let mut trouble = Vec::new();
     let ended = loop {
         if let Some(status) = child.try_wait().expect("the child is ours") {
@@ -274,7 +274,9 @@ fn wait_for(mut child: Child, watch: &Watch) -> (Ended, Vec<String>) {
         std::thread::sleep(POLL_INTERVAL);
     };
     let session = child.id() as i32;
-    let left = watch.until_none(BOUND, |process| process.session == session);
+    let left = watch.until_none(afield_runner::time_limit(BOUND), |process| {
+        process.session == session
+    });
     watch.forget_session(session);
     if !left.is_empty() {
         trouble.push(format!("processes left behind:\n{}", crate::process::list(&left)));
@@ -444,7 +446,7 @@ impl Pair {
     #[track_caller]
     pub fn until_ready(&self, program: &str) {
         let runs = |process: &Process| process.comm == program && !process.is_afield();
-        let deadline = Instant::now() + BOUND;
+        let deadline = Instant::now() + afield_runner::time_limit(BOUND);
         let mut pace = Backoff::new();
         loop {
             let mut all = self.arena.watch().all();
@@ -496,7 +498,7 @@ impl Pair {
     /// Waits until the native and afield terminals satisfy `holds` and are identical.
     #[track_caller]
     pub fn until_that(&self, what: &str, holds: impl Fn(&Terminal) -> bool) {
-        let deadline = Instant::now() + BOUND;
+        let deadline = Instant::now() + afield_runner::time_limit(BOUND);
         let mut pace = Backoff::new();
         loop {
             // Test the condition first. Snapshots from before the awaited output would be trivially equal.

@@ -17,7 +17,7 @@
 //! | `AFIELD_SUITE` | the [`Suite`]: `basic` (the default), `full`, `rest` or `long` |
 //! | `AFIELD_TEST_STRICT` | if `true`, the lack of something that `tests/install` provides is a failure |
 //! | `AFIELD_TEST_SLOWDOWN` | a factor for time limits, on an emulated machine |
-//! | `RUST_TEST_THREADS` | how many tests run at a time; twice the number of CPUs by default |
+//! | `RUST_TEST_THREADS` | how many tests run at a time; twice the number of CPUs by default. With more, each test gets less of a CPU, and its time limits grow in proportion. |
 
 mod needs;
 mod options;
@@ -39,13 +39,16 @@ pub fn main() -> ExitCode {
     Runner::default().run()
 }
 
+const SLOWDOWN_VARIABLE: &str = "AFIELD_TEST_SLOWDOWN";
+
+fn slowdown() -> u32 {
+    let text = std::env::var(SLOWDOWN_VARIABLE);
+    text.map_or(1, |text| text.parse().expect("the slowdown is a whole number"))
+}
+
 /// Applies `AFIELD_TEST_SLOWDOWN` to the time after which something counts as hung.
 pub fn time_limit(on_hardware: Duration) -> Duration {
-    let factor = std::env::var("AFIELD_TEST_SLOWDOWN");
-    on_hardware
-        * factor.map_or(1, |text| {
-            text.parse::<u32>().expect("the slowdown is a whole number")
-        })
+    on_hardware * slowdown()
 }
 
 /// How much is tested.

@@ -70,10 +70,13 @@ impl Options {
             let text = std::env::var("RUST_TEST_THREADS").ok()?;
             Some(text.parse().expect("RUST_TEST_THREADS is a positive number"))
         };
-        // Tests spend much of their time waiting for the programs that they run.
-        let default = 2 * std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         self.test_threads
             .or_else(from_environment)
-            .map_or(default, NonZeroUsize::get)
+            .map_or_else(default_concurrency, NonZeroUsize::get)
     }
+}
+
+/// Tests spend much of their time waiting for the programs that they run.
+pub(crate) fn default_concurrency() -> usize {
+    2 * std::thread::available_parallelism().map_or(1, NonZeroUsize::get)
 }

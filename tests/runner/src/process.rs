@@ -5,13 +5,12 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use crate::{Spawn, Suite, Test, time_limit};
+use crate::{Spawn, Suite, Test};
 
 /// Names the test that this process runs. A test that executes its own program thus runs again there.
 const TEST_VARIABLE: &str = "AFIELD_TEST_NAME";
@@ -34,30 +33,34 @@ pub(crate) enum Verdict {
     Ignored(String),
 }
 
+/// How the processes of all tests are started.
+pub(crate) struct Launch {
+    pub environment: Vec<(&'static str, OsString)>,
+    /// The factor for time limits.
+    pub slowdown: u32,
+    pub spawn: Spawn,
+}
+
 /// Runs `test` in a child process. Returns the verdict and the test's output.
-pub(crate) fn run_child(
-    test: &Test,
-    environment: &[(&str, OsString)],
-    spawn: Spawn,
-) -> io::Result<(Verdict, String)> {
+pub(crate) fn run_child(test: &Test, launch: &Launch) -> io::Result<(Verdict, String)> {
     // A pipe would not end if the test left a daemon behind.
     let mut log = File::from(memfd_create("test-output", MemfdFlags::CLOEXEC)?);
     fcntl_setfl(&log, OFlags::APPEND)?;
     let mut command = Command::new(std::env::current_exe()?);
     command
         .env(TEST_VARIABLE, test.name())
-        .envs(environment.iter().cloned())
+        .envs(launch.environment.iter().cloned())
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log.try_clone()?);
-    let (mut child, _resources) = spawn(test.name(), &mut command)?;
+    let (mut child, _resources) = (launch.spawn)(test.name(), &mut command)?;
 
     let seconds = if Suite::current() == Suite::Long {
         3600
     } else {
         300
     };
-    let seconds = time_limit(Duration::from_secs(seconds)).as_secs() as i64;
+    let seconds = seconds * i64::from(launch.slowdown);
     let requested = std::env::var("AFIELD_GENERATED_SECONDS").ok();
     let seconds = seconds + requested.and_then(|text| text.parse().ok()).unwrap_or(0);
     let is_in_time = exits_within(&child, seconds)?;

@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use clap::Parser as _;
 
-use crate::options::Options;
-use crate::process::{self, Verdict};
-use crate::{CONTAINED, Suite, Test};
+use crate::options::{Options, default_concurrency};
+use crate::process::{self, Launch, Verdict};
+use crate::{CONTAINED, SLOWDOWN_VARIABLE, Suite, Test};
 
 /// Starts the process of the test of this name. The second result is dropped once that process has ended.
 pub type Spawn = fn(&str, &mut Command) -> io::Result<(Child, Box<dyn Any>)>;
@@ -110,12 +110,24 @@ impl Runner {
         if tests.is_empty() {
             return Tally::default();
         }
-        let environment = (self.prepare)();
+        let workers = if self.is_serial {
+            1
+        } else {
+            options.concurrency().min(tests.len())
+        };
+        let slowdown = crate::slowdown() * workers.div_ceil(default_concurrency()) as u32;
+        let mut environment = (self.prepare)();
+        environment.push((SLOWDOWN_VARIABLE, slowdown.to_string().into()));
+        let launch = Launch {
+            environment,
+            slowdown,
+            spawn: self.spawn,
+        };
 
         let (next, tally) = (AtomicUsize::new(0), Mutex::new(Tally::default()));
         let work = || {
             while let Some(test) = tests.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let verdict = run_and_report(test, options, &environment, self.spawn);
+                let verdict = run_and_report(test, options, &launch);
                 let mut tally = tally.lock().expect("counting does not panic");
                 match verdict {
                     Verdict::Passed => tally.passed += 1,
@@ -125,7 +137,6 @@ impl Runner {
             }
         };
 
-        let workers = if self.is_serial { 1 } else { options.concurrency() };
         std::thread::scope(|scope| {
             for _ in 0..workers {
                 scope.spawn(work);
@@ -135,11 +146,11 @@ impl Runner {
     }
 }
 
-fn run_and_report(test: &Test, options: &Options, environment: &[(&str, OsString)], spawn: Spawn) -> Verdict {
+fn run_and_report(test: &Test, options: &Options, launch: &Launch) -> Verdict {
     let start = Instant::now();
     let (verdict, output) = match options.reason_to_ignore(test) {
         Some(reason) => (Verdict::Ignored(reason.to_owned()), String::new()),
-        None => process::run_child(test, environment, spawn)
+        None => process::run_child(test, launch)
             .unwrap_or_else(|error| (Verdict::Failed(format!("cannot run it: {error}")), String::new())),
     };
 
