@@ -19,7 +19,9 @@ impl ScratchStore {
     /// Drops the changes at or below `paths` and the other halves of their renames, and returns them all.
     pub fn discard(self, paths: &[PathBuf], dry_run: bool) -> Result<Vec<Change>, Error> {
         self.check_not_interrupted()?;
-        let dropped = selection::to_discard(&self, self.survey()?.changes, paths)?;
+        let changes = self.survey()?.changes;
+        let paths = selection::resolve_links(&self, &changes, paths);
+        let dropped = selection::to_discard(&self, changes, &paths)?;
         if dry_run {
             return Ok(dropped);
         }

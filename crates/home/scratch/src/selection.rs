@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FileType;
 
 use crate::encrypted::{iv_name, sidecar};
-use crate::journal::{split, time};
+use crate::journal::{FileId, split, time};
 use crate::{At, Change, Error, Kind, ScratchStore};
 
 /// The relations of a change to other changes, by index.
@@ -34,6 +34,31 @@ struct Selection<'a> {
     /// The names of each inode in the store.
     links: HashMap<u64, Vec<usize>>,
     selected: Vec<bool>,
+}
+
+/// Replaces each of `paths` that is only another hard link of a changed file with the path of that change. A node opens files
+/// by their inodes, so the layer may have any of their names.
+pub(crate) fn resolve_links(store: &ScratchStore, changes: &[Change], paths: &[PathBuf]) -> Vec<PathBuf> {
+    let resolve = |path: &PathBuf| {
+        if !below(changes, path).is_empty() {
+            return path.clone();
+        }
+
+        // A path that cannot be followed is reported as having no change.
+        let id = store
+            .home
+            .find(path)
+            .ok()
+            .flatten()
+            .map(|file| FileId::of(&file.stat));
+        let is_edit = |change: &&Change| change.is_copy_of(change) && change.home.map(|home| home.id) == id;
+        changes
+            .iter()
+            .find(is_edit)
+            .map_or(path, |change| &change.path)
+            .clone()
+    };
+    paths.iter().map(resolve).collect()
 }
 
 /// Checks that there is a change at or below each of `paths`, which catches typing mistakes.

@@ -128,6 +128,16 @@ a_file_in_use_is_rewritten_only_by_force() {
     equal "$(cat - other <&3 | xargs)" 'new new'
 }
 
+any_hard_link_names_a_change() {
+    echo old > file; ln file link
+    for name in file link; do
+        job sh -c 'echo discarded > file; echo other > other'; changes --discard $name
+        equal "$(job cat file)" "$(cat file)"
+        job sh -c "echo $name > file"; changes --keep $name
+        equal "$(cat file link | xargs) $(changes | wc -l)" "$name $name 1"
+    done
+}
+
 a_file_that_is_replaced_during_the_wait_is_a_conflict() {
     echo old > file; ln file link; job sh -c 'echo new > file'
     exec 4< link

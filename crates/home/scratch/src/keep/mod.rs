@@ -105,6 +105,7 @@ impl ScratchStore {
 
     fn try_keep(&self, paths: &[PathBuf], options: &KeepOptions) -> Result<Kept, Error> {
         let survey = self.survey()?;
+        let paths = &selection::resolve_links(self, &survey.changes, paths);
         // A path at which home already has the jobs' version is no mistake.
         let is_stored = |path: &PathBuf| {
             self.journal().is_hidden(path) || survey.stored.iter().any(|(stored, _)| stored == path)

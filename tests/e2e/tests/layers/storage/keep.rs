@@ -26,6 +26,7 @@ scenarios! {
     a_writer_waits_for_a_rewrite: TCP, "strace";
     a_lapsed_lease_is_reported: TCP, "strace";
     a_file_in_use_is_rewritten_only_by_force: TCP;
+    any_hard_link_names_a_change: TCP;
     a_file_that_is_replaced_during_the_wait_is_a_conflict: TCP, "strace";
     read_only_directories_survive_a_kill: TCP, "strace";
     plain_renames_suffice: TCP, "strace";
