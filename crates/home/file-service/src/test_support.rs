@@ -33,3 +33,19 @@ pub fn write(path: &Path, text: &str) {
     let _turn = spawn_lock();
     fs::write(path, text).unwrap();
 }
+
+/// Returns true inside a user and mount namespace of the test. Otherwise, runs the test in one, and returns false once it has passed.
+pub fn may_mount() -> bool {
+    const INSIDE: &str = "AFIELD_TEST_MOUNTS";
+    if std::env::var_os(INSIDE).is_some() {
+        return true;
+    }
+
+    afield_runner::require_namespaces();
+    let status = run(Command::new("unshare")
+        .args(["-rm", "--propagation", "private"])
+        .arg(std::env::current_exe().unwrap())
+        .env(INSIDE, "1"));
+    assert!(status.unwrap().success());
+    false
+}

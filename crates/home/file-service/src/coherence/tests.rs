@@ -658,16 +658,7 @@ fn changes_through_another_mount_are_reported() {
 /// and mount namespaces, so that it may mount.
 #[test]
 fn other_mounts_change_names() {
-    const INSIDE: &str = "AFIELD_TEST_MOUNTS";
-    if std::env::var_os(INSIDE).is_none() {
-        afield_runner::require_namespaces();
-        let status = test_support::run(
-            Command::new("unshare")
-                .args(["-rm", "--propagation", "private"])
-                .arg(std::env::current_exe().unwrap())
-                .env(INSIDE, "1"),
-        );
-        assert!(status.unwrap().success());
+    if !test_support::may_mount() {
         return;
     }
     let home = Home::new();

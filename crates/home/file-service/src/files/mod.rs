@@ -34,6 +34,7 @@
 //! | `contents`, `cache_file` | hashes and inline data for the content cache; what outlasts the agent |
 //! | [`prefetch`] | replies sent before they are requested |
 //! | `free_space` | results of `statfs` that come with an open or a lock |
+//! | `frees` | the space of removed files on a full disk |
 //! | `labels` | SELinux labels of new files |
 //! | `atime`, `quiet` | effect of reads on the atime, and reads without one |
 //! | `attributes`, `names`, `open`, `data`, `directory`, `xattr`, `locks`, `working_directory` | request handlers |
@@ -58,6 +59,7 @@ mod descriptor_budget;
 mod devices;
 mod directory;
 mod free_space;
+mod frees;
 mod hash;
 pub mod init;
 pub(crate) mod inodes;
@@ -337,10 +339,19 @@ impl FileService {
         let opcode = Opcode::from_wire(request.header.opcode);
         let (whole, start) = (request.clone(), reply.len());
         let mut answer = Reply::new(reply, request.header.unique);
-        let result = match opcode {
+        let mut result = match opcode {
             Some(opcode) => self.execute(opcode, &mut request, &mut answer),
             None => Err(Errno::NOSYS),
         };
+        // A request that is executed in order would hold up the reports that it waits for.
+        if let (Some(opcode), Err(Errno::NOSPC | Errno::DQUOT)) = (opcode, &result)
+            && !self.needs_order(whole.clone())
+            && self.names.frees.settle()
+        {
+            answer.cancel();
+            answer = Reply::new(reply, request.header.unique);
+            result = self.execute(opcode, &mut whole.clone(), &mut answer);
+        }
         if matches!(result, Ok(Outcome::Reply) | Err(_)) && self.is_barrier(whole.clone()) {
             self.cache.revalidate_for_lock();
         }
@@ -453,7 +464,7 @@ impl FileService {
             Some(Opcode::NotifyReply) => true,
             // An unlinked file's blocks are freed when its last descriptor is closed.
             Some(Opcode::Release | Opcode::Forget | Opcode::BatchForget)
-                if self.names.frees_in_order() && !self.cache.is_uncacheable(request.header.inode) =>
+                if self.names.frees.needs_order() && !self.cache.is_uncacheable(request.header.inode) =>
             {
                 true
             }

@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use super::cache_policy::{Cacheability, cache_timeout};
 use super::credentials::with_umask;
 use super::decode::{Reply, RequestCursor};
+use super::frees::Frees;
 use super::inodes::{Inode, InodeIdentity, PathDescriptor, open_path, stat_descriptor};
 use super::labels::Labels;
 use super::link_sources::LinkSources;
@@ -51,10 +52,7 @@ pub struct Names {
     /// A counter for dummy inode numbers. One is needed when a guest creates a file and another process
     /// removes it before home can build the FUSE reply.
     placeholder_count: AtomicU64,
-    /// Whether FUSE `RELEASE` and `FORGET` requests must run in arrival order. Set once a guest removes a
-    /// file where disk space may be scarce. Those requests free the file's blocks, which the next write may
-    /// need.
-    frees_in_order: AtomicBool,
+    pub(super) frees: Frees,
 }
 
 impl Names {
@@ -68,12 +66,8 @@ impl Names {
             spares: SpareInodes::default(),
             placeholders: cgroup::Placeholders::default(),
             placeholder_count: AtomicU64::new(0),
-            frees_in_order: AtomicBool::new(false),
+            frees: Frees::default(),
         }
-    }
-
-    pub(super) fn frees_in_order(&self) -> bool {
-        self.frees_in_order.load(Ordering::Acquire)
     }
 
     /// Looks up a name in a directory and increments the inode's lookup count.
@@ -487,7 +481,7 @@ impl Names {
         // Only root may ask for the quota of another user, such as the owner of `/tmp`.
         let owner = Some(self.tree.credentials.own()).filter(|(uid, _)| *uid != 0);
         if !inode.is_unwatchable() && !super::write_behind::has_room(directory, owner) {
-            self.frees_in_order.store(true, Ordering::Release);
+            self.frees.note(inode);
         }
     }
 

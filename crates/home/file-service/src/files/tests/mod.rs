@@ -7,6 +7,7 @@ mod data;
 mod dates;
 mod directories;
 mod exhaustion;
+mod full_disk;
 mod hostile;
 mod inode_table;
 mod locks;
