@@ -9,7 +9,7 @@
 //! # Differences from Linux
 //!
 //! An `open` with `O_NONBLOCK` at home fails with `EWOULDBLOCK` during the microsecond in which home probes
-//! whether the file is open elsewhere. A reader is affected only if a guest is opening the file for writing.
+//! whether the file is open elsewhere. A reader is affected only if a guest has the file open for writing.
 //!
 //! While a file with a spare inode is open and empty, its times may be a round trip too early.
 //!

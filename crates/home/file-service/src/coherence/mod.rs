@@ -544,8 +544,11 @@ impl Coherence {
             self.recheck_search(state, &mark);
         }
         let closed = has(libc::FAN_CLOSE_WRITE) && mark.writers() != Writers::None;
-        if has(libc::FAN_OPEN) && !own && mark.can_lease && mark.writers() == Writers::None {
-            opened.entry(key.clone()).or_default().insert(event.pid);
+        if has(libc::FAN_OPEN) && !own && mark.can_lease {
+            mark.note_open();
+            if mark.writers() == Writers::None {
+                opened.entry(key.clone()).or_default().insert(event.pid);
+            }
         }
 
         // Nodes cache a file with external writers only until the next message, so an open alone needs no

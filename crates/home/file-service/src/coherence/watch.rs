@@ -17,6 +17,9 @@ const PROBES_MAX: u32 = 8;
 /// ones are skipped until the period ends.
 const PROBE_WINDOW: Duration = Duration::from_secs(5);
 
+/// The time after another process has opened a file during which it is expected to do so again.
+const BUSY_TIME: Duration = Duration::from_secs(1);
+
 /// The state of an inode that home watches with fanotify. It includes two cached checks: whether other
 /// processes may write to the file, and whether all guests have search permission on the directory.
 #[derive(Debug)]
@@ -34,6 +37,8 @@ pub struct Mark {
     /// Rate-limit state for testing whether this file is open for writing. A fanotify open event can trigger
     /// such a test. Holds the number of tests in the current period, and the period's start time.
     probes: Mutex<(u32, Option<Instant>)>,
+    /// When another process has last opened the file.
+    opened: Mutex<Option<Instant>>,
     /// The logical time at which this fanotify mark was added. Home checks that the mark already existed when
     /// it read the inode. A later mark could have missed a change that followed the read.
     number: AtomicU64,
@@ -81,6 +86,7 @@ impl Mark {
             case_insensitive: folds,
             can_lease: askable,
             probes: Mutex::default(),
+            opened: Mutex::default(),
             number: AtomicU64::new(number),
             alive: AtomicBool::new(true),
             writers: AtomicU8::new(0),
@@ -127,6 +133,15 @@ impl Mark {
     pub(super) fn is_throttled(&self) -> bool {
         let asked = self.probes.lock();
         asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
+    }
+
+    pub(super) fn note_open(&self) {
+        *self.opened.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether another process has just opened the file.
+    pub fn is_busy(&self) -> bool {
+        self.opened.lock().is_some_and(|then| then.elapsed() < BUSY_TIME)
     }
 
     /// Returns the cached answer to whether other processes may have the file open for writing.

@@ -303,8 +303,13 @@ impl CachePolicy {
     ///
     /// Call after reading the file, to learn whether the node may cache the data. A writer that has already
     /// closed the file is harmless, because its `close` invalidates the node's cache.
-    pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
+    pub(super) fn has_no_external_writers(&self, file: &Arc<OpenFile>) -> bool {
         let inode = &file.inode.0;
+        // The file that was opened last may have been closed, and probes without a reader are rate-limited.
+        if !file.writes() {
+            inode.set_reader(file);
+        }
+
         let Some(mark) = inode.mark().filter(|mark| {
             mark.is_alive() && !inode.is_unwatchable() && mark.kernel_file.is_none_or(KernelFile::is_text)
         }) else {
@@ -312,6 +317,11 @@ impl CachePolicy {
             self.cacheability(inode, None);
             return false;
         };
+
+        // A writer's probe would make a nonblocking `open` at home fail, so it waits until others stop opening the file.
+        if file.writes() && mark.is_busy() {
+            return mark.writers() == Writers::None;
+        }
         self.writers(&mark, file.as_fd(), file.writes()) == Writers::None
     }
 

@@ -191,7 +191,7 @@ impl Inode {
         self.watch().mark.as_ref()?.kernel_file
     }
 
-    /// Remembers `reader` as this inode's latest read-only open file. Home can use it to test for writers
+    /// Remembers `reader` as the read-only file that was opened or read last. Home can use it to test for writers
     /// without opening the file again.
     pub fn set_reader(&self, reader: &Arc<OpenFile>) {
         *self.reader.lock() = Arc::downgrade(reader);

@@ -16,7 +16,7 @@ use zerocopy::IntoBytes;
 
 use super::super::{FileService, Options, Tree};
 use super::{Client, encode, record, z};
-use crate::coherence::Coherence;
+use crate::coherence::{Coherence, InodeAccess};
 use crate::files::prefetch::{PrefetchBudget, Prefetcher};
 use crate::test_support;
 
@@ -531,4 +531,30 @@ fn metadata_is_prefetched_throughout_a_large_directory() {
         sent.unwrap();
     }
     assert!(prefetched >= FILES, "{prefetched}");
+}
+
+/// Otherwise, a program that is also started often at home would lose its cached pages at each start.
+#[test]
+fn a_file_that_is_being_read_serves_for_probes() {
+    let client = caching_client();
+    fs::write(client.path("file"), "text").unwrap();
+    let inode = client.inode("file");
+    let [first, last] = [(); 2].map(|()| client.open(inode, libc::O_RDONLY).unwrap().handle);
+    client.release(inode, last);
+
+    let read = ReadRequest {
+        handle: first,
+        size: 4,
+        ..ReadRequest::default()
+    };
+    let request = encode(
+        Opcode::Read as u32,
+        inode,
+        (client.uid, client.gid),
+        &[read.as_bytes()],
+    );
+    let validity = client.service.cache.begin();
+    client.service.handle(&request, &mut Vec::new());
+    client.service.open_files.update_validity(&request, validity);
+    assert!(client.service.tree.inodes.with_reader(inode, &mut |_| {}));
 }
