@@ -531,6 +531,10 @@ impl Home for StubPeer {
         Ok(None)
     }
 
+    fn idle_jobs(&self, _: Vec<Pid>) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn uses_directories(&self, _: Vec<(u64, Pid)>, _: bool) -> Result<(), ()> {
         Ok(())
     }

@@ -75,6 +75,7 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
+pub use init::ending::is_shell;
 pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, temporary_directory};
 pub use relay::Relay;
 pub use services::notify_socket;

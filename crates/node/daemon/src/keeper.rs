@@ -38,7 +38,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use tracing::{debug, info, warn};
 
 use crate::journal::Process;
-use crate::outage::orphans;
+use crate::outage::{idle_jobs, orphans};
 use crate::session::SessionOptions;
 
 /// Makes a session save its writes and die.
@@ -230,6 +230,12 @@ impl Keeper {
         start("keeper", move || keeping.run(&requests))?;
         // A full link blocks this one.
         start("receipts", move || asking.talk_to_home())?;
+
+        // With the node's network, a daemon may still have clients.
+        if keeper.acts_alone && hello.resources.is_contained && !hello.resources.network {
+            let context = Arc::clone(context);
+            start("idle jobs", move || idle_jobs::report(&context))?;
+        }
         Ok(Some(keeper))
     }
 

@@ -4,6 +4,7 @@
 //! delay: writes go to the [spool](afield_context::spool), and other calls wait. The exception is a job whose lock may pass to another process,
 //! and whose effects home cannot fence. Such a job is paused.
 
+pub mod idle_jobs;
 pub mod orphans;
 
 use std::collections::{HashMap, HashSet};

@@ -426,6 +426,9 @@ pub trait Home {
     /// Reports that [`Node::leftovers`] would give another result.
     #[maybe]
     fn leftovers_changed(&self);
+    /// Reports the contained jobs that have only waiting daemons and shells. The list replaces the earlier one.
+    #[maybe]
+    fn idle_jobs(&self, relays: Vec<Pid>);
     /// Reports a call that cannot complete during an outage. The report arrives afterwards, just behind the call.
     #[maybe]
     fn waits(&self, call: WaitingCall);

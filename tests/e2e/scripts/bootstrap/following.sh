@@ -75,16 +75,14 @@ ssh_agents() {
 }
 
 routes() {
-    mkdir -p project other/cache/afield
+    mkdir -p other/cache/afield
     ln "cache/$copy" "other/cache/$copy"
     sed "s|HOME=$top|&/other|g" sshd_config > other/sshd_config
     sed -i "1i Include $top/included/*" config
     mkdir included
     lead_to() { echo "ProxyCommand /usr/sbin/sshd -i -f $1/sshd_config" > "$top/included/route"; }
 
-    cd project
-    printf '%s\n' 'contain = "project"' 'volumes = ["out"]' > afield.toml
-    afield init --approve
+    enter_project
     start_job
 
     # Another way to the same machine keeps the container.
@@ -105,6 +103,61 @@ routes() {
     run sh -c 'test ! -e out/second' 2> ../said
     grep 'now leads to another machine' ../said
     await eval '[ "$(afield agent status | grep -c "^node ")" = 1 ]'
+}
+
+enter_project() {
+    mkdir project; cd project
+    printf '%s\n' 'contain = "project"' 'volumes = ["out"]' > afield.toml
+    afield init --approve
+}
+
+# Starts a daemon that has a lock among home's files.
+start_daemon() {
+    echo 'trap "echo data > saved; rm lock; exit" TERM; sleep 1000 & touch lock; wait' > daemon
+    run sh -c 'setsid sh daemon > /dev/null 2>&1 &'
+    await test -e lock
+}
+
+# shut_down NAME: sends SIGTERM to the agent, the deputies and the agent's children of that name. The agent finds them all at once.
+shut_down() {
+    local agent deputies
+    agent=$(afield agent status | sed -n 's/^agent \([0-9]*\) .*/\1/p')
+    deputies=$(afield ps | awk '/\[contained/ { print $1 }')
+    # shellcheck disable=SC2046,SC2086
+    { kill -STOP "$agent"; kill "$agent" $deputies $(pgrep -P "$agent" -x "$1" || :); kill -CONT "$agent"; }
+    await not grep -qs '^State:.[^Z]' "/proc/$agent/status"
+}
+
+idle_at_shutdown() {
+    export AFIELD_TEST_PAUSE_POINTS=$top/points AFIELD_TEST_LONG_TIMERS=shutdown-reconnection,termination
+    enter_project
+    afield pause-point hold agent-idle-jobs
+    start_daemon
+    afield pause-point await agent-idle-jobs
+    afield pause-point release agent-idle-jobs
+
+    shut_down ssh
+    equal "$(cat saved)" data
+    test ! -e lock
+    run true
+    equal "$(afield ps --json)" '[]'
+}
+
+working_at_shutdown() {
+    export AFIELD_TEST_LONG_TIMERS=shutdown-settling
+    enter_project
+    start_daemon
+    afield run --on "$URL" sh -c 'cd out; mkfifo go; exec 3<> go; echo > ../begun; read -r line <&3; echo $line > result' < /dev/null &
+    job=$!
+    await test -s begun
+
+    shut_down "$1"
+    not wait $job
+    run sh -c 'echo finished > out/go'
+    await run grep finished out/result
+    test ! -e saved
+    afield recover --on "$URL" --end "$(afield ps | awk '/orphaned.*setsid/ { print $1 }')"
+    afield stop
 }
 
 disks() {

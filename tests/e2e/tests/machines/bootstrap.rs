@@ -65,6 +65,21 @@ fn a_session_follows_the_ssh_configuration() {
 }
 
 #[test]
+fn a_shutdown_that_ends_ssh_lets_daemons_save() {
+    follow("idle_at_shutdown");
+}
+
+#[test]
+fn work_outlasts_a_shutdown_that_ends_ssh() {
+    follow("working_at_shutdown ssh");
+}
+
+#[test]
+fn work_outlasts_a_shutdown_that_has_yet_to_end_ssh() {
+    follow("working_at_shutdown none");
+}
+
+#[test]
 fn a_lost_link_keeps_no_disk_busy() {
     follow("disks");
 }

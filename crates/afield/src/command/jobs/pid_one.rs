@@ -20,8 +20,8 @@ use rustix::process::{WaitOptions, setpgid};
 use crate::failure::{Failure, about};
 use crate::sys;
 
-/// Time that an agent gets to end its daemons and sessions.
-const AGENT_EXIT_TIMEOUT: Duration = TERMINATION_TIME_MAX.saturating_add(Duration::from_secs(5));
+/// Time that an agent gets to reconnect, and to end its daemons and sessions.
+const AGENT_EXIT_TIMEOUT: Duration = TERMINATION_TIME_MAX.saturating_add(Duration::from_secs(10));
 
 /// The field of `/proc/PID/stat` that has the terminal's foreground process group.
 const FOREGROUND_FIELD: usize = 8;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use afield_home_sys::signals;
 use afield_link::contain::{SI_MEMBERS, TERMINATION_TIME_MAX};
-use afield_linux::{Errno, Pid, process};
+use afield_linux::{Errno, Pid, Timer, process};
 use afield_proto::channel::ChannelError;
 use afield_proto::messages::Answer;
 
@@ -24,7 +24,12 @@ use crate::threads::small_thread;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A shutdown signals the agent, the deputies and ssh in any order. All of them have their signals after this time.
-const SETTLING_TIME: Duration = Duration::from_millis(100);
+const SETTLING_TIME: Timer = Timer::new("shutdown-settling", Duration::from_millis(100), Duration::ZERO);
+
+/// How long a shutdown waits for a link to come back.
+const RECONNECTION_TIME: Timer = Timer::new("shutdown-reconnection", Duration::from_secs(5), Duration::ZERO);
+
+const TERMINATION_TIME: Timer = Timer::new("termination", TERMINATION_TIME_MAX, Duration::from_millis(500));
 
 impl Listener {
     /// The client may be a process of one of the jobs, so nothing depends on it after the answer.
@@ -109,6 +114,8 @@ fn log_failure(deputy: Pid, sent: io::Result<()>) {
 /// Any process of a contained job may be a daemon. A plain job's are those that have left its session or outlasted its first process.
 pub(crate) struct Shutdown {
     began: Instant,
+    /// The start of the daemons' time, which a reconnection postpones.
+    connected: Instant,
     /// The processes at that time. A plain job's later ones may be the work of a signal handler.
     earlier: HashSet<Pid>,
     awaited: HashSet<Pid>,
@@ -118,6 +125,7 @@ impl Shutdown {
     pub fn begin(deputies: &[Arc<DeputyEntry>]) -> Self {
         Self {
             began: Instant::now(),
+            connected: Instant::now(),
             earlier: deputies.iter().map(|deputy| deputy.pid).collect(),
             awaited: HashSet::new(),
         }
@@ -127,16 +135,15 @@ impl Shutdown {
     pub fn advance(&mut self, sessions: &[Arc<Session>]) -> bool {
         let mut deputies = Vec::new();
         for session in sessions.iter().filter(|it| !it.guests.is_over()) {
-            // Jobs that can continue without home do so if the link is down. A new connection would bring them their end.
-            let link = session.link.writer().status();
-            let is_down = link.is_some_and(|link| link.down.is_some() && !link.is_resting);
-            if session.outages.contact().is_lost() || is_down && session.outages.can_have_orphans() {
+            let own = session.guests.all_deputies();
+            let is_terminated = own.iter().any(|it| self.awaited.contains(&it.pid));
+            if !is_terminated && session.outages.leave_work_running() || !self.may_reach(session) {
                 session.guests.ending().end(&SessionError::Stopped);
             } else {
-                deputies.extend(session.guests.all_deputies().into_iter().map(|it| (session, it)));
+                deputies.extend(own.into_iter().map(|it| (session, it)));
             }
         }
-        if self.began.elapsed() < SETTLING_TIME {
+        if self.began.elapsed() < SETTLING_TIME.get() {
             return !deputies.is_empty();
         }
 
@@ -145,8 +152,22 @@ impl Shutdown {
                 self.awaited.insert(deputy.pid);
             }
         }
-        self.began.elapsed() < TERMINATION_TIME_MAX
+        self.connected.elapsed() < TERMINATION_TIME.get()
             && deputies.iter().any(|(_, it)| self.awaited.contains(&it.pid))
+    }
+
+    /// Returns whether a session is connected, or may still reconnect in time.
+    fn may_reach(&mut self, session: &Session) -> bool {
+        let link = session.link.writer().status().filter(|link| !link.is_resting);
+        let Some((down, needs_login)) = link.and_then(|link| Some((link.down?, link.needs_login))) else {
+            return !session.outages.contact().is_unreachable();
+        };
+
+        let time = RECONNECTION_TIME.get();
+        if self.began.elapsed() < time {
+            self.connected = Instant::now();
+        }
+        down < time && !needs_login
     }
 
     /// Terminates a process if that is due. Returns whether to wait for it.

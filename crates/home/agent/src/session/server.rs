@@ -346,6 +346,11 @@ impl Home for Server<'_> {
         Ok(())
     }
 
+    fn idle_jobs(&self, relays: Vec<Pid>) -> Result<(), SessionError> {
+        self.session.outages.set_idle_jobs(relays);
+        Ok(())
+    }
+
     fn opened_from_cache(&self, opens: CachedOpens) -> Result<(), SessionError> {
         self.session.outages.check_stale_reads(&opens)
     }

@@ -123,7 +123,7 @@ impl Ending {
 }
 
 /// Recognizes a shell with job control: it has a terminal and a group of its own, and cannot be stopped from the keyboard.
-fn is_shell(pid: Pid) -> Option<bool> {
+pub fn is_shell(pid: Pid) -> Option<bool> {
     let (stat, ignored) = (Stat::of(pid).ok()?, Status::of(pid).ok()?.mask("SigIgn")?);
     let has_job_control = ignored & bit(libc::SIGTSTP) != 0;
     Some(has_job_control && stat.field::<i32>(TERMINAL_FIELD)? != 0 && stat.field(GROUP_FIELD) == Some(pid))

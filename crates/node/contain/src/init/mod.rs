@@ -6,7 +6,7 @@ mod calls;
 mod cgroups;
 mod connections;
 mod datagrams;
-mod ending;
+pub(crate) mod ending;
 mod first;
 mod first_stop;
 mod leftovers;

@@ -360,6 +360,12 @@ impl Carrier {
         self.shared.ready.as_fd()
     }
 
+    /// Drops the connection as a failure would. After a [`shutdown`](Self::shutdown) without a new one, the peer keeps the session.
+    pub fn disconnect(&self) {
+        let why = "the connection was given up".to_owned();
+        self.shared.drop_connection(&mut self.shared.lock(), why);
+    }
+
     /// Closes the home-node session in both directions. Threads on this side see the close immediately; the
     /// peer sees it after receiving all frames sent earlier.
     pub fn shutdown(&self) {

@@ -473,6 +473,7 @@ fn call_every_procedure(s: &mut Scene) {
             "receipts" => home
                 .begin_receipts((0..64).map(afield_link::undelivered::Target::Inode).collect())
                 .map(|call| pending.push(Box::new(call))),
+            "idle_jobs" => home.idle_jobs(vec![afield_linux::Pid::new(pid)]),
             "leftovers_changed" => home.leftovers_changed(),
             "uses_directories" => home.uses_directories(
                 Vec::from_iter((0..64).map(|inode| (inode, afield_linux::Pid::new(pid)))),

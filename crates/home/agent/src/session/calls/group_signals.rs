@@ -33,12 +33,15 @@ impl Calls {
             bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
         };
         let (signal, code) = (word(0), word(8));
+        // `afield stop` waits for the node, so that the processes can save their data.
+        let may_wait = code == afield_link::contain::SI_MEMBERS;
+        if !may_wait && self.outages.withholds(deputy, signal) {
+            return Ok(());
+        }
         // An heir is not in the group itself, and only the node knows which of its processes are.
         if code == afield_link::contain::SI_GROUP && deputy.pid != deputy.job {
             return Ok(self.link.node().signal(deputy.pid, info)?);
         }
-        // `afield stop` waits for the node, so that the processes can save their data.
-        let may_wait = code == afield_link::contain::SI_MEMBERS;
         if !may_wait && self.outages.handle_signal_if_unreachable(deputy, signal)? {
             return Ok(());
         }

@@ -112,13 +112,6 @@ impl Outages {
         self.fetch(request != Recovery::FetchOwn)
     }
 
-    /// Returns whether the session's jobs would continue after a restart of home.
-    pub(crate) fn can_have_orphans(&self) -> bool {
-        let resources = self.export.resources();
-        self.link.writer().status().is_some()
-            && (resources.network || !resources.writable_directories().is_empty())
-    }
-
     /// Lets `afield stop` find the node of a project's `job` after a restart.
     pub(crate) fn note_project(&self, job: Pid, project: &OsStr) {
         if !self.can_have_orphans() {

@@ -7,6 +7,7 @@ mod catching_up;
 pub(crate) mod leftovers;
 pub(crate) mod reachability;
 mod stale_reads;
+mod survival;
 pub(crate) mod unreported_reads;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use afield_undelivered::stale_reads::StaleReads;
 
 use self::leftovers::Fetcher;
 use self::reachability::Reachability;
+use self::survival::Survival;
 use crate::session::export::Export;
 use crate::session::guests::Guests;
 use crate::session::link::NodeLink;
@@ -33,6 +35,7 @@ pub(crate) struct Outages {
     /// The [`uptime`] at the start of the session.
     began: Duration,
     fetcher: Fetcher,
+    survival: Survival,
     records: OnceLock<Records>,
     link: Arc<NodeLink>,
     export: Arc<Export>,
@@ -60,6 +63,7 @@ impl Outages {
             is_catching_up: AtomicBool::new(false),
             began: uptime(),
             fetcher: Fetcher::default(),
+            survival: Survival::default(),
             records: OnceLock::new(),
             link: Arc::clone(link),
             export: Arc::clone(export),

@@ -351,7 +351,10 @@ impl Outages {
 
         let signals = std::mem::take(&mut *self.contact.signals.lock());
         for (sent, deputy, signal) in signals {
-            if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
+            if let Some(deputy) = deputy
+                .upgrade()
+                .filter(|it| sent > heard && !self.withholds(it, signal))
+            {
                 self.act_on_signal(&deputy, signal)?;
             }
         }
