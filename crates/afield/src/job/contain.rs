@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
 
-use afield_link::contain::{Containment, Project};
+use afield_link::contain::{Containment, Project, ProjectRoot};
 use afield_link::ports::Ports;
 use afield_view::{PrivateTmp, View};
 
@@ -73,7 +73,7 @@ impl Container {
 
         Containment {
             project,
-            started_in: root.map(Into::into),
+            started_in: root.map(ProjectRoot::at),
             is_apart: self.is_apart,
             ports: self.ports.clone(),
             private_tmp,

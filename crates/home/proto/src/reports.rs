@@ -40,7 +40,7 @@ pub struct Process {
     /// Set if that job shares its container with its project's other jobs.
     pub container: Option<Container>,
     /// The directory of the project to which a contained job belongs, whichever container it has.
-    pub started_in: Option<std::ffi::OsString>,
+    pub started_in: Option<afield_link::contain::ProjectRoot>,
     /// Those processes, if they were asked for and the node has answered.
     pub members: Option<afield_link::contain::JobMembers>,
 }

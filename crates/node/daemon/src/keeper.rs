@@ -461,8 +461,7 @@ impl Keeper {
             waits: Vec::from_iter(state.survey.waits.iter().take(LISTED_MAX).cloned()),
             jobs,
             directories: state.directories.clone(),
-            projects: projects.into_iter().collect(),
-            ..self.description.clone()
+            ..self.description.clone().with_projects(projects)
         }))?;
         claim.acknowledge(&requests)?;
         if is_due {

@@ -1,7 +1,8 @@
 //! The settings of a job with `--contain`.
 
 use std::ffi::OsString;
-use std::time::Duration;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, UNIX_EPOCH};
 
 use afield_linux::Pid;
 use serde::{Deserialize, Serialize};
@@ -57,8 +58,39 @@ pub struct Containment {
     pub notify_socket: Option<Vec<u8>>,
     /// The job's node and options, for an `afield run` inside it. The node does not interpret this.
     pub description: Vec<u8>,
-    /// The directory of the project in which `afield stop` ends the job, even if it has a container of its own.
-    pub started_in: Option<OsString>,
+    /// The project in which `afield stop` ends the job, even if it has a container of its own.
+    pub started_in: Option<ProjectRoot>,
+}
+
+/// A directory's inode number and birth time. Its device number is omitted, since a restart can change that.
+pub type DirectoryIdentity = (u64, u64);
+
+/// The directory of a project at home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectRoot {
+    pub path: OsString,
+    /// `None` without a birth time, since another directory may then get the same inode number.
+    pub identity: Option<DirectoryIdentity>,
+}
+
+impl ProjectRoot {
+    /// Describes the directory that is at `path` now.
+    pub fn at(path: impl Into<OsString>) -> Self {
+        let path = path.into();
+        let identity = std::fs::metadata(&path).ok().and_then(|directory| {
+            let birth = directory.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
+            (!birth.is_zero()).then(|| (directory.ino(), birth.as_nanos() as u64))
+        });
+        Self { path, identity }
+    }
+
+    /// Returns whether this project has the path of the `present` one, or has been renamed to that.
+    pub fn has_become(&self, present: &Self) -> bool {
+        // A snapshot has the identity of its original.
+        let has_left = || Self::at(&self.path).identity != self.identity;
+        self.path == present.path
+            || self.identity.is_some() && self.identity == present.identity && has_left()
+    }
 }
 
 /// The project whose container a job joins.

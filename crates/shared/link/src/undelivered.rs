@@ -1,10 +1,12 @@
 //! Messages about writes that have yet to reach their files, and about jobs that have lost their home.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::time::Duration;
 
 use afield_linux::Pid;
 use serde::{Deserialize, Serialize};
+
+use crate::contain::{DirectoryIdentity, ProjectRoot};
 
 /// Maximum number of targets in one request for receipts.
 pub const TARGETS_MAX: usize = 256;
@@ -82,12 +84,30 @@ pub struct Detached {
     /// The directory of each contained job's project.
     #[serde(default)]
     pub projects: Vec<(Pid, OsString)>,
+    /// The identities of those directories, if they are known.
+    #[serde(default)]
+    pub identities: Vec<(Pid, DirectoryIdentity)>,
 }
 
 impl Detached {
-    pub fn jobs_of(&self, project: &OsStr) -> impl Iterator<Item = Pid> {
-        let matches = self.projects.iter().filter(move |(_, other)| other == project);
-        matches.map(|(job, _)| *job)
+    /// Adds the projects of contained jobs.
+    pub fn with_projects(mut self, projects: impl IntoIterator<Item = (Pid, ProjectRoot)>) -> Self {
+        for (job, ProjectRoot { path, identity }) in projects {
+            self.projects.push((job, path));
+            self.identities.extend(identity.map(|identity| (job, identity)));
+        }
+        self
+    }
+
+    pub fn jobs_of(&self, project: &ProjectRoot) -> impl Iterator<Item = Pid> {
+        self.projects.iter().filter_map(move |(job, path)| {
+            let identity = self.identities.iter().find(|(other, _)| other == job);
+            let root = ProjectRoot {
+                path: path.clone(),
+                identity: identity.map(|(_, identity)| *identity),
+            };
+            root.has_become(project).then_some(*job)
+        })
     }
 
     /// Returns whether `agent`, whose machine has been up for `uptime`, shows that this session's home has booted since.

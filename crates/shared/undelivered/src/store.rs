@@ -2,7 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use afield_link::contain::ProjectRoot;
 use afield_link::origin;
 use afield_link::undelivered::{Detached, KeptFile, Target};
 use afield_linux::Pid;
@@ -414,7 +415,7 @@ impl Store {
     }
 
     /// Records the projects whose jobs on `node` would outlive this agent, for its session with this `number`.
-    pub fn set_projects(&self, node: &str, number: u64, projects: &[(Pid, OsString)]) -> io::Result<()> {
+    pub fn set_projects(&self, node: &str, number: u64, projects: &[(Pid, ProjectRoot)]) -> io::Result<()> {
         let path = self.own_file(node, &format!("{}-{number}{PROJECTS}", origin::OURS.pid));
         if projects.is_empty() {
             return remove(&path);
@@ -422,9 +423,9 @@ impl Store {
 
         let session = Detached {
             origin: origin::OURS.clone(),
-            projects: projects.to_vec(),
             ..Detached::default()
         };
+        let session = session.with_projects(projects.iter().cloned());
         make_directory(&self.folder(node))?;
         atomic_file::replace(&path, &serde_json::to_vec(&session)?, Options::PLAIN)
     }
@@ -446,7 +447,7 @@ impl Store {
     }
 
     /// Returns the nodes on which an earlier agent may have left jobs of `project`.
-    pub fn nodes_with_orphans(&self, project: &OsStr) -> io::Result<BTreeSet<String>> {
+    pub fn nodes_with_orphans(&self, project: &ProjectRoot) -> io::Result<BTreeSet<String>> {
         let mut sessions = self.orphans()?;
         for node in self.nodes()? {
             let abandoned = self.abandoned_projects(&node)?.into_iter();

@@ -50,6 +50,23 @@ stop_from_inside() {
     wait "$job"
 }
 
+stop_after_a_rename() {
+    # Without birth times, a directory has no identity.
+    [ "$(stat -c %W .)" != 0 ] || return 0
+    local top=$PWD
+    for name in moved other; do
+        mkdir $name
+        (cd $name; configure; run sh -c "cd $top; setsid sh server $name > /dev/null 2>&1 &")
+    done
+    are_up moved other
+
+    mv moved renamed
+    env -C renamed afield stop
+    have_saved moved
+    test ! -e other.signals
+    env -C other afield stop
+}
+
 # Starts daemons of each kind, and a job that would succeed if it were only terminated.
 leave_daemons() {
     run sh -c 'setsid sh server left > /dev/null 2>&1 &'

@@ -1,6 +1,6 @@
 //! How the processes of a container end, and which terminals they get.
 
-use afield_e2e::{Arena, Mode, modes, require, script};
+use afield_e2e::{Arena, Mode, Running, modes, require, script};
 
 /// Runs a function of `endings.sh`.
 fn scenario(mode: Mode, function: &str) {
@@ -21,30 +21,76 @@ fn scenario(mode: Mode, function: &str) {
     arena.expect_clean();
 }
 
-#[test]
-fn stop_waits_for_a_node_without_contact() {
+/// Starts a project's server on a node whose network is then down. `timer` is shortened.
+fn server_without_contact(timer: &'static str) -> (Arena, Running) {
     let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("120");
+    arena.shorten_timer(timer);
     arena.start_node();
     arena.output("echo 'contain = \"project\"' > afield.toml; afield init --approve");
-    let saves = "trap 'echo data > saved; exit' TERM; echo ready; while :; do sleep 0.05; done";
+    let saves = "trap 'echo data > saved; exit 3' TERM; echo ready; while :; do sleep 0.05; done";
     let mut server = arena.start(&arena.afield(&["run", "--on", "node", "sh", "-c", saves]));
     server.until_output("ready");
 
     arena.set_network_up(false);
+    (arena, server)
+}
+
+const AWAIT_OUTAGE: &str = "await sh -c 'afield log | grep -q \"no contact\"'";
+
+#[test]
+fn stop_waits_for_a_node_without_contact() {
+    let (mut arena, server) = server_without_contact("none");
     let stop = arena.start(&arena.afield(&["stop"]));
-    arena.output("await sh -c 'afield log | grep -q \"no contact\"'");
+    arena.output(AWAIT_OUTAGE);
     arena.set_network_up(true);
 
     stop.wait().expect_exit(0);
-    server.wait();
+    server.wait().expect_exit(3);
     assert_eq!(arena.output("cat saved"), "data\n");
+    arena.expect_clean();
+}
+
+#[test]
+fn stop_fails_while_a_node_stays_without_contact() {
+    let (mut arena, server) = server_without_contact("stop-wait");
+    let stop = arena.run(&arena.afield(&["stop"]));
+    stop.expect_exit(125);
+    assert!(
+        stop.message().contains("get SIGTERM as soon as that is back"),
+        "{}",
+        stop.message()
+    );
+
+    arena.set_network_up(true);
+    server.wait().expect_exit(3);
+    assert_eq!(arena.output("cat saved"), "data\n");
+    arena.expect_clean();
+}
+
+#[test]
+fn a_node_without_contact_postpones_no_kill_on_another() {
+    let (mut arena, server) = server_without_contact("termination");
+    let stays = "trap '' TERM; echo ready; exec sleep 1000";
+    let mut stubborn = arena.start(&arena.afield(&["run", "--on", "embedded", "sh", "-c", stays]));
+    stubborn.until_output("ready");
+    arena.output(AWAIT_OUTAGE);
+
+    let stop = arena.start(&arena.afield(&["stop"]));
+    stubborn.wait().expect_signal(libc::SIGKILL);
+    assert!(server.is_alive());
+
+    // On a busy machine, the short time may be too short for the server, and `stop` may have given up.
+    arena.set_network_up(true);
+    server.wait();
+    stop.wait();
     arena.expect_clean();
 }
 
 modes! {
     stop_terminates_every_process: |mode| scenario(mode, "stop_reaches_every_process");
     stop_works_inside_a_container: |mode| scenario(mode, "stop_from_inside");
+    stop_finds_a_renamed_project: |mode| scenario(mode, "stop_after_a_rename");
     daemons_end_before_a_stopped_agent: |mode| scenario(mode, "a_forced_stop");
     daemons_end_before_the_agent_at_a_shutdown: |mode| scenario(mode, "a_shutdown");
     a_closed_terminal_ends_the_foreground_job: |mode| scenario(mode, "a_closed_terminal");

@@ -217,7 +217,7 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
         [ "$(checked afield ps | grep -c orphaned)" = 1 ]
         [ "$(afield run --on node cat volume/data)" = saved ]
         afield stop | grep 'nothing to stop'
-        cd ../other; afield stop; [ "$(afield ps --json)" = '[]' ]"#
+        cd ..; [ $(stat -c %W .) = 0 ] || mv other other.renamed; cd other*; afield stop; [ "$(afield ps --json)" = '[]' ]"#
     ));
     jobs.wait().expect_exit(0);
     arena.expect_clean();

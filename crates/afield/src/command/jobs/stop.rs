@@ -4,13 +4,12 @@
 //! containers, where home's pids mean nothing.
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::signals;
-use afield_link::contain::TERMINATION_TIME_MAX;
+use afield_link::contain::{ProjectRoot, TERMINATION_TIME_MAX};
 use afield_link::origin;
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use afield_proto::messages::Recovery;
 use afield_proto::place::NamedNode;
 use afield_proto::reports::Process;
@@ -25,6 +24,13 @@ use crate::output::output;
 use crate::project::{NAME, ProjectFile};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Processes get as long again after `SIGKILL`.
+const WAIT_MAX: Timer = Timer::new(
+    "stop-wait",
+    TERMINATION_TIME_MAX.saturating_mul(2),
+    Duration::from_millis(200),
+);
 
 /// Ends all jobs and daemons in the container of `pid`, or else in the containers of the current project.
 pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
@@ -43,9 +49,10 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
             (of_project(&project, &all), Some(project))
         }
     };
-    let project = project.as_deref();
+    let project = project.as_ref();
     let end = || -> Result<(), Failure> {
-        let request = |agent| client::end_jobs(agent, jobs.iter().copied().collect(), project);
+        let path = project.map(|root| root.path.as_os_str());
+        let request = |agent| client::end_jobs(agent, jobs.iter().copied().collect(), path);
         Ok(agents::all(&runtime).iter().try_for_each(request)?)
     };
 
@@ -61,8 +68,7 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
     }
     end()?;
 
-    // They get as long again after `SIGKILL`.
-    let deadline = Instant::now() + 2 * TERMINATION_TIME_MAX;
+    let deadline = Instant::now() + WAIT_MAX.get();
     let in_time = || {
         std::thread::sleep(POLL_INTERVAL);
         (Instant::now() < deadline).then_some(()).ok_or_else(|| {
@@ -110,7 +116,7 @@ fn beside(pid: Pid, all: &[Process], settings: &Settings) -> Result<BTreeSet<Pid
         .collect())
 }
 
-fn current_project() -> Result<OsString, Failure> {
+fn current_project() -> Result<ProjectRoot, Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
     let file = ProjectFile::find(&directory)?.ok_or_else(|| {
         Failure::internal(format!(
@@ -118,17 +124,22 @@ fn current_project() -> Result<OsString, Failure> {
             directory.display()
         ))
     })?;
-    Ok(file.root.into())
+    Ok(ProjectRoot::at(file.root))
 }
 
 /// Returns the jobs in the containers that `project` has on any node.
-fn of_project(project: &OsStr, all: &[Process]) -> BTreeSet<Pid> {
-    let belongs = |process: &&Process| process.started_in.as_deref() == Some(project);
+fn of_project(project: &ProjectRoot, all: &[Process]) -> BTreeSet<Pid> {
+    let belongs = |process: &&Process| {
+        process
+            .started_in
+            .as_ref()
+            .is_some_and(|root| root.has_become(project))
+    };
     all.iter().filter(belongs).map(|process| process.job).collect()
 }
 
 /// Connects to the nodes that may have jobs of `project` from before a restart. Returns those that do, and the exit status.
-fn find_orphans(settings: &Settings, project: &OsStr) -> Result<(Vec<NamedNode>, u8), Failure> {
+fn find_orphans(settings: &Settings, project: &ProjectRoot) -> Result<(Vec<NamedNode>, u8), Failure> {
     let store = Store::new(&settings.store());
     let names = store.nodes_with_orphans(project);
 
@@ -150,7 +161,7 @@ fn find_orphans(settings: &Settings, project: &OsStr) -> Result<(Vec<NamedNode>,
     Ok((found, status))
 }
 
-fn has_orphans(settings: &Settings, node: &NamedNode, project: &OsStr) -> Result<bool, Failure> {
+fn has_orphans(settings: &Settings, node: &NamedNode, project: &ProjectRoot) -> Result<bool, Failure> {
     let sessions = recover::ask(settings, node, Recovery::FetchOwn)?.sessions;
     let mut own = (sessions.iter()).filter(|it| it.is_orphan && it.origin.machine == origin::OURS.machine);
     Ok(own.any(|session| session.jobs_of(project).next().is_some()))

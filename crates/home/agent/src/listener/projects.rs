@@ -121,7 +121,7 @@ fn identify(job: &Job, request: &mut RunRequest, session: &Session) -> io::Resul
         job.project.get_or_init(|| project.clone());
     }
     Ok(Tenant {
-        root: containment.started_in.clone(),
+        root: containment.started_in.as_ref().map(|root| root.path.clone()),
         project: containment.project.clone(),
         is_apart: containment.is_apart,
         has_private_tmp,

@@ -3,7 +3,7 @@
 //! The signals go through the deputies, so that a job that is frozen or stopped reacts as it does to `kill`. A job without contact gets
 //! `SIGTERM` when its node is back, and its time begins then.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::signals;
-use afield_link::contain::{SI_MEMBERS, TERMINATION_TIME_MAX};
+use afield_link::contain::{ProjectRoot, SI_MEMBERS, TERMINATION_TIME_MAX};
 use afield_linux::{Errno, Pid, Timer, process};
 use afield_proto::channel::ChannelError;
 use afield_proto::messages::Answer;
 
 use super::{Listener, reply};
 use crate::process::deputies::DeputyEntry;
+use crate::process::job::Job;
 use crate::session::{Session, SessionError};
 use crate::threads::small_thread;
 
@@ -39,12 +40,14 @@ impl Listener {
         jobs: &[Pid],
         project: Option<OsString>,
     ) -> Result<(), ChannelError> {
-        let sessions = &self.connections.sessions;
-        let named = sessions
-            .deputies()
-            .into_iter()
-            .filter(|it| jobs.contains(&it.job));
-        let records = Vec::from_iter(named.map(|deputy| Arc::clone(&deputy.job_record)));
+        // Within a container, the client may be unable to identify a renamed project.
+        let (sessions, project) = (&self.connections.sessions, project.map(ProjectRoot::at));
+        let is_named = |deputy: &Arc<DeputyEntry>| {
+            let roots = deputy.job_record.started_in.get().zip(project.as_ref());
+            jobs.contains(&deputy.job) || roots.is_some_and(|(root, project)| root.has_become(project))
+        };
+        let named = sessions.deputies().into_iter().filter(is_named);
+        let mut endings = HashMap::<_, _>::from_iter(named.map(|it| (it.job, JobEnding::begin(&it))));
         reply(&socket, Answer::Ending)?;
         drop(socket);
 
@@ -56,35 +59,69 @@ impl Listener {
         }
 
         // A job's daemons get a new deputy when its first process ends.
-        for send in [terminate, |pid| process::kill(pid, libc::SIGKILL)] {
-            let (mut began, mut signalled) = (Instant::now(), HashSet::new());
-            while began.elapsed() < TERMINATION_TIME_MAX {
-                let mut left = sessions.deputies();
-                left.retain(|deputy| records.iter().any(|job| Arc::ptr_eq(job, &deputy.job_record)));
-                if left.is_empty() {
-                    return Ok(());
+        loop {
+            let mut is_pending = false;
+            for session in sessions.all() {
+                let is_away = session.outages.contact().is_unreachable();
+                for deputy in session.guests.all_deputies() {
+                    let ending = endings.get_mut(&deputy.job);
+                    is_pending |= ending.is_some_and(|ending| ending.advance(&deputy, is_away));
                 }
-
-                let is_away = |session: &Arc<Session>| {
-                    session.outages.contact().is_unreachable()
-                        && left.iter().any(|it| session.guests.deputy(it.pid).is_some())
-                };
-                if sessions.all().iter().any(is_away) {
-                    began = Instant::now();
-                }
-
-                for deputy in left.iter().filter(|it| !it.is_dead() && signalled.insert(it.pid)) {
-                    log_failure(deputy.pid, send(deputy.pid));
-                }
-                std::thread::sleep(POLL_INTERVAL);
             }
+            if !is_pending {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
-        Ok(())
+    }
+}
+
+/// The progress of `afield stop` for one job.
+struct JobEnding {
+    job: Arc<Job>,
+    /// When it got its present signal, or its node was last away.
+    began: Instant,
+    is_overdue: bool,
+    /// The deputies that have had that signal.
+    signalled: HashSet<Pid>,
+}
+
+impl JobEnding {
+    fn begin(deputy: &DeputyEntry) -> Self {
+        Self {
+            job: Arc::clone(&deputy.job_record),
+            began: Instant::now(),
+            is_overdue: false,
+            signalled: HashSet::new(),
+        }
+    }
+
+    /// Sends the signal that is due to a deputy with this job's pid. Returns whether to go on waiting for it.
+    fn advance(&mut self, deputy: &DeputyEntry, is_away: bool) -> bool {
+        if !Arc::ptr_eq(&self.job, &deputy.job_record) {
+            return false;
+        }
+        if is_away {
+            self.began = Instant::now();
+        }
+        if !self.is_overdue && self.began.elapsed() >= TERMINATION_TIME.get() {
+            (self.began, self.is_overdue) = (Instant::now(), true);
+            self.signalled.clear();
+        }
+
+        if !deputy.is_dead() && self.signalled.insert(deputy.pid) {
+            let sent = match self.is_overdue {
+                true => process::kill(deputy.pid, libc::SIGKILL),
+                false => terminate(deputy.pid),
+            };
+            log_failure(deputy.pid, sent);
+        }
+        !self.is_overdue || self.began.elapsed() < TERMINATION_TIME_MAX
     }
 }
 
 /// Uses a thread, since the node may not answer.
-fn terminate_orphans(session: Arc<Session>, project: OsString) {
+fn terminate_orphans(session: Arc<Session>, project: ProjectRoot) {
     let ask = move || {
         if let Err(error) = session.outages.terminate_orphans(&project) {
             tracing::warn!("ending orphans on {}: {error}", session.link.name());

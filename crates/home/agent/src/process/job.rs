@@ -52,7 +52,7 @@ pub struct Job {
     /// Set if the agent's exit ends the job, which must then fail whatever its processes report. It has the message.
     pub(crate) cut_short: OnceLock<String>,
     /// See [`afield_link::contain::Containment::started_in`].
-    pub(crate) started_in: OnceLock<std::ffi::OsString>,
+    pub(crate) started_in: OnceLock<afield_link::contain::ProjectRoot>,
     /// Set if it shares its container with the project's other jobs.
     pub(crate) project: OnceLock<afield_link::contain::Project>,
     /// Set if it is contained or has volumes.

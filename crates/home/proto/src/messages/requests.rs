@@ -137,7 +137,7 @@ pub enum Request {
     PsWithMembers,
     /// Shut down if idle, because the client needs an agent with its own rights. Answered by [`Answer::Retirement`].
     Retire,
-    /// End these contained jobs, and the orphans of this project on the connected nodes. Answered at once by [`Answer::Ending`].
+    /// End these contained jobs, and those of this project, with its orphans on the connected nodes. Answered at once by [`Answer::Ending`].
     EndJobs(Vec<Pid>, Option<std::ffi::OsString>),
 }
 

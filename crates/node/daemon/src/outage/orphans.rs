@@ -4,7 +4,6 @@
 //! end, so such a job stays, and is only described.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ffi::OsString;
 
 use afield_abi::syscalls;
 use afield_context::Context;
@@ -12,7 +11,7 @@ use afield_fuse_server::FuseServer;
 use afield_fuse_server::outage;
 use afield_fuse_server::outage::Subject;
 use afield_guests::contained::ToInit;
-use afield_link::contain::SI_MEMBERS;
+use afield_link::contain::{ProjectRoot, SI_MEMBERS};
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, CurrentCall, Stat, Status, call_now};
@@ -178,7 +177,7 @@ fn program_threads(context: &Context) -> BTreeMap<Pid, Vec<Thread>> {
 }
 
 /// Returns the project of each contained job.
-pub fn projects(context: &Context) -> BTreeMap<Pid, OsString> {
+pub fn projects(context: &Context) -> BTreeMap<Pid, ProjectRoot> {
     let of_relay = |pid| {
         let job = context.guests.lock().process(pid)?.deferral.0;
         Some((job, context.guests.job(pid)?.started_in.clone()?))

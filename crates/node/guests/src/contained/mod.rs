@@ -8,7 +8,6 @@ mod channel;
 mod members;
 pub mod translator;
 
-use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -16,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::Usage;
+use afield_link::contain::ProjectRoot;
 use afield_link::ports::{PortPair, PortReport};
 use afield_linux::{Pid, pidfd, proc};
 use afield_sync::Mutex;
@@ -153,7 +153,7 @@ pub struct Job {
     /// The number of [`ToInit::Hold`] messages that init has yet to confirm.
     holds: AtomicUsize,
     /// See [`afield_link::contain::Containment::started_in`].
-    pub started_in: Option<OsString>,
+    pub started_in: Option<ProjectRoot>,
 }
 
 impl Job {
@@ -162,7 +162,7 @@ impl Job {
         channel: Channel<ToInit, FromInit>,
         mounts: Vec<(PathBuf, bool)>,
         memory_mounts: Vec<(MountScope, OwnedFd)>,
-        started_in: Option<OsString>,
+        started_in: Option<ProjectRoot>,
     ) -> io::Result<Self> {
         Ok(Self {
             init,

@@ -3,7 +3,6 @@
 //! The writes and jobs of another machine with the same key are left alone, unless the user asks for them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +11,7 @@ use std::time::Duration;
 
 use afield_coordination::events::Kind;
 use afield_home_sys::thread::spawn;
+use afield_link::contain::ProjectRoot;
 use afield_link::origin;
 use afield_link::undelivered::{Action, Detached, LISTED_MAX, Leftovers};
 use afield_link::wire::presentable;
@@ -58,7 +58,7 @@ pub(crate) struct Fetcher {
     /// Why the node still has writes for this machine. The next job says so.
     delay: Mutex<Option<String>>,
     /// The projects that the store lists for this session, each with its first job.
-    projects: Mutex<Vec<(Pid, OsString)>>,
+    projects: Mutex<Vec<(Pid, ProjectRoot)>>,
 }
 
 impl Outages {
@@ -113,14 +113,14 @@ impl Outages {
     }
 
     /// Lets `afield stop` find the node of a project's `job` after a restart.
-    pub(crate) fn note_project(&self, job: Pid, project: &OsStr) {
+    pub(crate) fn note_project(&self, job: Pid, project: &ProjectRoot) {
         if !self.can_have_orphans() {
             return;
         }
 
         let mut projects = self.fetcher.projects.lock();
         if projects.iter().all(|(_, other)| other != project) {
-            projects.push((job, project.to_owned()));
+            projects.push((job, project.clone()));
             self.record_projects(&projects);
         }
     }
@@ -132,7 +132,7 @@ impl Outages {
         }
     }
 
-    fn record_projects(&self, projects: &[(Pid, OsString)]) {
+    fn record_projects(&self, projects: &[(Pid, ProjectRoot)]) {
         if let Some(store) = self.fetcher.store.get()
             && let Err(error) = store.set_projects(self.link.name(), self.link.number(), projects)
         {
@@ -141,7 +141,7 @@ impl Outages {
     }
 
     /// Has the node terminate the jobs that earlier agents of this machine have left in `project`.
-    pub(crate) fn terminate_orphans(&self, project: &OsStr) -> Result<(), FetchError> {
+    pub(crate) fn terminate_orphans(&self, project: &ProjectRoot) -> Result<(), FetchError> {
         let mut actions = Vec::new();
         for session in self.fetcher.detached.lock().iter().filter(|it| is_own_orphan(it)) {
             let jobs = session.jobs_of(project);
@@ -236,6 +236,7 @@ impl Outages {
         for session in &mut all.sessions {
             session.jobs.truncate(LISTED_MAX);
             session.projects.truncate(LISTED_MAX);
+            session.identities.truncate(LISTED_MAX);
         }
         Ok(all)
     }
