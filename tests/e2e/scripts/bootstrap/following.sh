@@ -74,14 +74,31 @@ ssh_agents() {
     end_keys $keys
 }
 
-routes() {
+# Makes $top/other a second account, for lead_to.
+add_account() {
     mkdir -p other/cache/afield
     ln "cache/$copy" "other/cache/$copy"
     sed "s|HOME=$top|&/other|g" sshd_config > other/sshd_config
     sed -i "1i Include $top/included/*" config
     mkdir included
-    lead_to() { echo "ProxyCommand /usr/sbin/sshd -i -f $1/sshd_config" > "$top/included/route"; }
+}
+lead_to() { echo "ProxyCommand /usr/sbin/sshd -i -f $1/sshd_config" > "$top/included/route"; }
 
+former_machine() {
+    add_account
+    enter_project
+    start_daemon
+    lead_to "$top/other"
+    run true 2> ../said
+    grep 'now leads to another machine' ../said
+
+    cut_link
+    afield stop
+    equal "$(cat saved)" data
+}
+
+routes() {
+    add_account
     enter_project
     start_job
 

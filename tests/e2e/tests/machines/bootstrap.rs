@@ -65,6 +65,11 @@ fn a_session_follows_the_ssh_configuration() {
 }
 
 #[test]
+fn stop_reaches_the_former_machine_of_a_name() {
+    follow("former_machine");
+}
+
+#[test]
 fn a_shutdown_that_ends_ssh_lets_daemons_save() {
     follow("idle_at_shutdown");
 }

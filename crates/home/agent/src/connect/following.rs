@@ -69,7 +69,7 @@ impl Connections {
         } else if let Some(client) = client {
             let others = match session.deaths.guest_count() {
                 0 => "",
-                _ => "; running jobs stay on the former one, but cannot reconnect to it",
+                _ => "; running jobs stay on the former one",
             };
             client.show(format!(
                 "node {name} now leads to another machine or account, which has its own volumes and containers{others}"

@@ -2,7 +2,7 @@
 //! shell.
 //!
 //! A reconnection that reaches a machine with another host name is repeated: every 30 s after 16 misses. A
-//! machine that was replaced therefore counts as unreachable.
+//! machine that was replaced therefore counts as unreachable. If ssh's configuration has changed, the session's first route is tried too.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use afield_dial::login::credentials::Credentials;
 use afield_dial::login::messages::Messages;
+use afield_dial::login::routes::Route;
 use afield_dial::login::ssh::{self, Connection};
 use afield_dial::login::waiters::Waiters;
 use afield_dial::login::{Bootstrap, Bridge, Daemon, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
@@ -72,9 +73,9 @@ impl Connections {
                 .lock()
                 .insert(place.clone(), environment.clone());
         }
-        let kept = match &place {
-            Place::Ssh(url, _) => self.options.runtime.ssh_connection(url),
-            _ => PathBuf::new(),
+        let (kept, route) = match &place {
+            Place::Ssh(url, _) => (self.options.runtime.ssh_connection(url), self.routes.get(url)),
+            _ => (PathBuf::new(), None),
         };
         let running = Running {
             main_thread: self.main_thread.clone(),
@@ -160,6 +161,34 @@ impl Connections {
                 true => needs_login(&name),
                 false => refusal,
             });
+
+            // Only that route leads to the jobs on the name's former machine. Its failures say nothing about logins to the new one.
+            let is_sessions = |bridge: &Bridge| daemon.get().is_none_or(|it| it.key == bridge.daemon.key);
+            let is_astray = outcome
+                .as_ref()
+                .map_or_else(Refusal::is_elsewhere, |it| !is_sessions(it));
+            let environment = accepted.lock().apply(&environment);
+            let outcome = match (&place, &route) {
+                (Place::Ssh(url, options), Some(route))
+                    if is_astray && Route::find(url, &environment).is_some_and(|new| new != *route) =>
+                {
+                    let former = connect(Login::by_ssh(
+                        url,
+                        options,
+                        &environment,
+                        Connection::Former(route),
+                        task,
+                    ));
+                    let failed =
+                        |why: &str| Refusal::elsewhere(&format!("its former route has failed ({why})"));
+                    former.map_err(|refusal| failed(&refusal.why)).and_then(|bridge| {
+                        Some(bridge)
+                            .filter(is_sessions)
+                            .ok_or_else(|| failed("it leads elsewhere too"))
+                    })
+                }
+                _ => outcome,
+            };
 
             misses.lock().note(outcome.as_ref().err());
 

@@ -184,6 +184,11 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Describes a login that has missed the machine with the session.
+    pub fn elsewhere(detail: &str) -> Self {
+        format!("{ELSEWHERE}, and {detail}").into()
+    }
+
     /// Returns whether the login has worked, but not on the machine that has the session.
     pub fn is_elsewhere(&self) -> bool {
         self.why.starts_with(ELSEWHERE)

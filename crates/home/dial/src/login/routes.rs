@@ -33,6 +33,25 @@ const TIME_RESOLUTION: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route(Vec<String>);
 
+impl Route {
+    /// Finds the route that ssh would take in `environment`.
+    pub fn find(url: &str, environment: &[Vec<u8>]) -> Option<Self> {
+        Reading::take(url, environment).route
+    }
+
+    /// Returns the options that make ssh take this route, whatever its configuration says now. They cannot overrule `/etc/hosts`.
+    pub(super) fn options(&self) -> impl Iterator<Item = &str> {
+        let settings = self
+            .0
+            .iter()
+            .map(String::as_str)
+            .filter(|line| line.contains(' '));
+        let is_direct = !self.0.iter().any(|line| line.starts_with("proxy"));
+        let all = settings.chain(is_direct.then_some("proxycommand none"));
+        all.flat_map(|setting| ["-o", setting])
+    }
+}
+
 /// The latest route of each ssh URL.
 #[derive(Default)]
 pub struct Routes(Mutex<HashMap<String, Arc<Reading>>>);

@@ -9,6 +9,7 @@ use afield_proto::ssh::{Destination, PLAIN};
 
 use super::askpass::UNANSWERED;
 use super::program::Executable;
+use super::routes::Route;
 use super::{Login, Refusal, Task, last_lines, user_command};
 
 pub(super) const UNKNOWN_HOST: &str = "Host key verification failed";
@@ -18,6 +19,8 @@ pub(super) const UNKNOWN_HOST: &str = "Host key verification failed";
 pub enum Connection<'a> {
     /// Open a new ssh connection to the node, without connection sharing.
     Own,
+    /// Like `Own`, by a route that the configuration no longer has.
+    Former(&'a Route),
     /// An ssh master connection that afield has opened, with its control socket at this path. afield keeps
     /// one if ssh had to prompt the user, so that later logins need no prompt.
     Persistent(&'a Path),
@@ -49,6 +52,7 @@ impl Login {
         match connection {
             // A shared connection may be dead without ssh having noticed yet.
             Connection::Own => command.args(["-o", "ControlPath=none"]),
+            Connection::Former(route) => command.args(["-o", "ControlPath=none"]).args(route.options()),
             Connection::Persistent(path) => command.arg("-S").arg(path),
             Connection::PersistentOnly(path) => command.args(["-o", "ProxyCommand=false", "-S"]).arg(path),
             Connection::Shared => &mut command,
