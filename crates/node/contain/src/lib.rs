@@ -63,6 +63,7 @@ mod relay;
 mod services;
 pub mod storage;
 mod sys;
+mod terminal_numbers;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -79,6 +80,7 @@ pub use init::ending::is_shell;
 pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, temporary_directory};
 pub use relay::Relay;
 pub use services::notify_socket;
+pub use terminal_numbers::HomeNumbers;
 
 use crate::container::Entry;
 

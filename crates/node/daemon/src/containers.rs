@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
+use afield_contain::HomeNumbers;
 use afield_contain::container::HostName;
 use afield_guests::contained::Channel;
 use afield_link::wire::Spawn;
@@ -13,7 +14,7 @@ use afield_sync::Mutex;
 use crate::sandbox::Sandbox;
 
 /// The channel that carries tickets to a container's init, which ends once it is closed.
-type Tickets = Channel<(), ()>;
+type Tickets = Channel<Option<HomeNumbers>, ()>;
 
 struct Container {
     tickets: Tickets,
@@ -44,12 +45,13 @@ impl Containers {
         else {
             return Ok(None);
         };
-        let (theirs, ticket) = Tickets::pair()?;
+        let (theirs, ticket) = Channel::<(), ()>::pair()?;
+        let terminals = containment.relayed_terminal.as_ref().map(HomeNumbers::of);
 
         // The channel has capacity for the tickets of all jobs that can start at once.
         let mut all = self.0.lock();
         if let Some(container) = all.get(&project.digest).and_then(Weak::upgrade) {
-            match container.tickets.send_with(&(), &theirs) {
+            match container.tickets.send_with(&terminals, &theirs) {
                 // Its init has been killed, and with that its jobs.
                 Err(error) if is_closed(&error) => {}
                 sent => return sent.map(|()| Some((Membership(container), ticket))),
@@ -57,7 +59,7 @@ impl Containers {
         }
 
         let (tickets, for_init) = Tickets::pair()?;
-        tickets.send_with(&(), &theirs)?;
+        tickets.send_with(&terminals, &theirs)?;
         let name = HostName::reserve(project.directory.as_ref())?;
         let container = Arc::new(Container { tickets, name });
         all.retain(|_, other| other.strong_count() > 0);

@@ -153,6 +153,25 @@ END
     stop
 }
 
+pane_numbers() {
+    cat > user <<'END'
+tty
+"$@" --no-project --contain sh -c 'tty; ./terminal show tty'
+"$@" sh -c 'setsid sleep 1000 < /dev/null > /dev/null 2>&1 & tty; ./terminal show tty'
+END
+    ./terminal show sh -e user afield run --quiet --on "$node" > screen
+    read -r real own pane shared shared_pane <<< "$(xargs < screen)"
+    equal "$own $shared" "$real $real"
+
+    # The number of a job's terminal is not left free after its end.
+    ./terminal show afield run --quiet --on "$node" true
+    later=$(run python3 -Sc 'import os; print(os.ttyname(os.openpty()[1]))' < /dev/null)
+    for name in "$pane" "$shared_pane" "$later"; do
+        test "${name##*/}" -gt $((${real##*/} + 50))
+    done
+    stop
+}
+
 a_passphrase() {
     ln -s "$(command -v python3)" pinentry-test
     open_shell 'tty > name; read -r line; echo "$line" > line' @prompting secret @answer public

@@ -13,13 +13,13 @@ use rustix::event::{PollFd, PollFlags};
 use super::jobs::{Job, kill_orphans};
 use super::resources::Resources;
 use super::{ContainerSettings, FromJob, ToJob};
-use crate::{NAMESPACES, NAMESPACES_STEP, OWN_FAILURE, Step};
+use crate::{HomeNumbers, NAMESPACES, NAMESPACES_STEP, OWN_FAILURE, Step};
 
 /// How often the processes of a killed job are examined. Only their parents learn of their end.
 const KILL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The channel on which each message carries a job's ticket.
-type Tickets = Channel<(), ()>;
+type Tickets = Channel<(), Option<HomeNumbers>>;
 
 /// Forks the init of a new container, which serves the jobs that arrive on `tickets`. The caller must be single-threaded, and block all
 /// signals.
@@ -74,6 +74,7 @@ fn serve(tickets: Tickets, mut resources: Result<Resources, SpawnError>) -> io::
 
         // An init may have been killed before its members.
         if jobs.iter().any(Job::has_lost_init) && kill_orphans()? {
+            resources.iter_mut().for_each(Resources::reserve_terminals);
             jobs.retain(|job| !job.has_lost_init());
         }
     }
@@ -88,7 +89,7 @@ enum Arrival {
 
 /// Receives a ticket, and sends its job the container's descriptors or the reason why there are none.
 fn accept(tickets: &Tickets, resources: &mut Result<Resources, SpawnError>) -> Arrival {
-    let Ok(((), received)) = tickets.receive_with() else {
+    let Ok((home, received)) = tickets.receive_with() else {
         return Arrival::End;
     };
     let Some(ticket) = received.descriptor.map(Channel::<ToJob, FromJob>::from) else {
@@ -96,7 +97,7 @@ fn accept(tickets: &Tickets, resources: &mut Result<Resources, SpawnError>) -> A
     };
 
     let offer = resources.as_mut().map_err(|error| error.clone());
-    let sent = match offer.and_then(Resources::offer) {
+    let sent = match offer.and_then(|resources| resources.offer(home)) {
         Ok((welcome, descriptors)) => ticket.send(&ToJob::Welcome(Ok(welcome))).and_then(|()| {
             descriptors
                 .iter()

@@ -17,6 +17,7 @@ use crate::init::mounts::{HIDDEN, STRICT, copy_of, mount_devpts, mount_in_memory
 use crate::init::network;
 use crate::storage::caches::Cache;
 use crate::storage::{self, random};
+use crate::terminal_numbers::{HomeNumbers, Reserved};
 
 /// These are in the order of the fields of [`Entry`](super::Entry).
 const NAMESPACES: [&str; 4] = ["pid", "net", "ipc", "uts"];
@@ -28,6 +29,7 @@ pub(super) struct Resources {
     welcome: Welcome,
     /// Set while the container has a `TMPDIR` that outlasts it.
     cache: Option<Cache>,
+    terminals: Reserved,
 }
 
 impl Resources {
@@ -62,11 +64,15 @@ impl Resources {
                 notice,
             },
             cache,
+            terminals: Reserved::default(),
         })
     }
 
-    /// Returns what the next job gets.
-    pub fn offer(&mut self) -> Result<(Welcome, Vec<OwnedFd>), SpawnError> {
+    /// Returns what the next job gets. `home` is set if it is to have a terminal.
+    pub fn offer(&mut self, home: Option<HomeNumbers>) -> Result<(Welcome, Vec<OwnedFd>), SpawnError> {
+        home.into_iter()
+            .for_each(|home| self.terminals.add(TERMINALS.as_ref(), home));
+
         let mut descriptors = Vec::new();
         for name in NAMESPACES {
             let namespace = File::open(format!("/proc/self/ns/{name}"));
@@ -84,6 +90,11 @@ impl Resources {
         let welcome = self.welcome.clone();
         self.welcome.notice = None;
         Ok((welcome, descriptors))
+    }
+
+    /// Call when a job has ended, and with it its terminal.
+    pub fn reserve_terminals(&mut self) {
+        self.terminals.refill(TERMINALS.as_ref());
     }
 
     /// Gives up `TMPDIR`. The container must have no members, and get no more jobs.

@@ -50,6 +50,7 @@ use self::ssh_agent::Placeholder;
 use self::watches::Watches;
 use crate::container::{Entry, Ticket};
 use crate::messages::{FromRelay, Stop, ToRelay};
+use crate::terminal_numbers::{HomeNumbers, Reserved};
 use crate::{OWN_FAILURE, Program, Settings, Step, sys};
 
 /// How long other members may outlast the first process without an heir. Helpers often exit as soon as it closes their pipe.
@@ -171,6 +172,8 @@ struct MainLoop {
     /// The messages for the user, until the job starts.
     notices: Vec<String>,
     phase: Phase,
+    /// A shared container's init holds them instead.
+    _reserved_terminals: Reserved,
 }
 
 pub(crate) fn run(
@@ -239,6 +242,11 @@ impl MainLoop {
         let priority = Priority::new(first.pid, settings.containment.nice);
         credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
 
+        let mut reserved = Reserved::default();
+        if let (Some(home), None) = (&settings.containment.relayed_terminal, &ticket) {
+            reserved.add(terminal::TERMINALS.as_ref(), HomeNumbers::of(home));
+        }
+
         let notifications = services::bind_notifications(settings).step("creating NOTIFY_SOCKET")?;
 
         let init = Arc::new(Init {
@@ -286,6 +294,7 @@ impl MainLoop {
             first: Some(first),
             notices,
             phase: Phase::Running,
+            _reserved_terminals: reserved,
         })
     }
 

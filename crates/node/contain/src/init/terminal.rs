@@ -1,7 +1,6 @@
 //! The terminal of a job: either a new one that the relay joins to home's, or home's own.
 //!
-//! A new one takes the number of home's, since programs pass its name to others at home, as gpg does to pinentry. If that number is in
-//! use in the container, it takes one that home is far from using.
+//! A new one takes the [number](crate::terminal_numbers) of home's. If that is in use in the container, it takes one that home is far from using.
 //!
 //! Home's terminal is `/dev/tty` only for the processes that have stayed in init's session.
 
@@ -15,12 +14,12 @@ use std::time::Duration;
 use afield_guests::contained::{HOME_TERMINAL, NODE_TERMINAL, TERMINAL_CHOICE};
 use afield_link::contain::TerminalSettings;
 use afield_linux::Errno;
-use rustix::fs::{Mode, OFlags};
 use rustix::pty::{self, OpenptFlags};
 use rustix::termios::{self, Winsize};
 
 use super::mounts::{HIDDEN, attach, copy_of, if_present};
 use crate::storage::lock_within;
+use crate::terminal_numbers::{self, HomeNumbers};
 use crate::{Settings, sys};
 
 pub(super) const TERMINALS: &str = "/dev/pts";
@@ -29,8 +28,6 @@ const CONTROLLING: &str = "/dev/tty";
 const CHOICES: &str = "/.afield/terminal";
 const LINK: &str = "link";
 
-/// How many further terminals home can open before one has the number of a job's.
-const SPARE_NUMBERS: u32 = 100;
 /// The most terminals that are opened in order to reach a number.
 const NUMBERS_MAX: usize = 1024;
 /// How long a job waits for another of its container that is choosing a number.
@@ -63,29 +60,22 @@ pub(super) fn create(settings: &TerminalSettings) -> io::Result<(OwnedFd, OwnedF
 
 /// The kernel gives out the lowest free number, so this holds the lower ones for a moment.
 fn open_master(settings: &TerminalSettings) -> io::Result<OwnedFd> {
-    let at_home = settings.name.as_deref().and_then(number_in);
-    let unused = settings.unused_number.saturating_add(SPARE_NUMBERS);
+    let home = HomeNumbers::of(settings);
     let _turn = lock_within(TERMINALS.as_ref(), TURN_TIME_MAX)?;
 
     let mut lower = Vec::new();
     loop {
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let master = match rustix::fs::open("/dev/pts/ptmx", flags, Mode::empty()) {
-            Ok(master) => master,
+        let (number, master) = match terminal_numbers::open_master(TERMINALS.as_ref()) {
+            Ok(opened) => opened,
             // The node has few terminals or descriptors left.
-            Err(errno) => return lower.pop().ok_or(errno.into()),
+            Err(error) => return lower.pop().ok_or(error),
         };
 
-        let number = number_in(&pty::ptsname(&master, Vec::new())?.to_string_lossy());
-        if number == at_home || number >= Some(unused) || lower.len() == NUMBERS_MAX {
+        if Some(number) == home.own || number >= home.distant || lower.len() == NUMBERS_MAX {
             return Ok(master);
         }
         lower.push(master);
     }
-}
-
-fn number_in(name: &str) -> Option<u32> {
-    name.strip_prefix("/dev/pts/")?.parse().ok()
 }
 
 /// The mounts for a job that uses home's terminal.
