@@ -54,9 +54,6 @@ pub fn main() -> u8 {
     if first == completion::SUBCOMMAND {
         return exit_code(completion::main(&words.collect::<Vec<_>>()));
     }
-    if first == shell::projects::SUBCOMMAND {
-        return exit_code(shell::projects::check(words.next().unwrap_or_default()));
-    }
     let parsed = cli::definition().try_get_matches();
     let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,

@@ -4,7 +4,8 @@
 //! description is a file, because tools such as tox clear the environment.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use afield_link::contain::DESCRIPTION_PATH;
@@ -18,8 +19,8 @@ use super::contain::Container;
 use super::plan::Plan;
 use super::resources;
 use crate::cli::{Run, ViewOptions};
-use crate::config::Source;
 use crate::config::node_directories::target_of;
+use crate::config::{Source, environment};
 use crate::failure::{Failure, about};
 use crate::project::{self, Approval, ProjectFile};
 
@@ -101,27 +102,52 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
     let Some(directory) = std::env::current_dir().ok().filter(|_| !arguments.no_project) else {
         return Ok(());
     };
-    match MissingVolume::find(&directory)? {
-        Some(missing) if missing.is_approved()? => Err(Failure::internal(format!(
+    let missing = MissingVolume::find(&job, &directory, &|name| std::env::var_os(name))?;
+    missing.map_or(Ok(()), |missing| {
+        Err(Failure::internal(format!(
             "this command is part of a contained job that lacks {missing}: run it from home, or start the outer job in {}; \
              to use home's directory instead, add --no-project",
-            shown_path(missing.project())
-        ))),
-        _ => Ok(()),
-    }
+            shown_path(&missing.file.root)
+        )))
+    })
 }
 
-/// A volume that a project's file names, and that the container of this process lacks.
-pub struct MissingVolume {
+/// Returns the warning for a shell that has entered `directory`, if it is due one. The agent calls this with the job's `description`
+/// and `environment`.
+pub fn shell_warning(description: &[u8], environment: &[Vec<u8>], directory: &Path) -> Option<String> {
+    let variable = |name: &str| {
+        let value = environment
+            .iter()
+            .find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
+        value.map(|value| OsStr::from_bytes(value).to_owned())
+    };
+    let found = serde_json::from_slice(description).map_err(Failure::internal);
+    let found = found.and_then(|job| MissingVolume::find(&job, directory, &variable));
+
+    let missing = found
+        .inspect_err(|failure| tracing::debug!("{}: {failure}", directory.display()))
+        .ok()??;
+    Some(format!(
+        "this shell's container lacks {missing}, so commands use home's directory instead; to work in that project, exit and run \
+         `afield shell` in {}",
+        shown_path(&missing.file.root)
+    ))
+}
+
+/// A volume that a project's approved file names, and that a container lacks.
+struct MissingVolume {
     file: ProjectFile,
     entry: PathBuf,
 }
 
 impl MissingVolume {
-    /// Returns the first one of the project that has `directory`. This only compares paths, so the file need not be approved.
-    pub fn find(directory: &Path) -> Result<Option<Self>, Failure> {
-        let job = Description::read()?;
-        if job.is_at_home || project::is_ignored()? {
+    /// Returns the first one of the project that has `directory`.
+    fn find(
+        job: &Description,
+        directory: &Path,
+        environment: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Result<Option<Self>, Failure> {
+        if job.is_at_home || environment::boolean(environment, project::IGNORE_VARIABLE)? == Some(true) {
             return Ok(None);
         }
 
@@ -131,18 +157,19 @@ impl MissingVolume {
             return Ok(None);
         };
 
+        // `~` is this process's, which may not be the job's.
+        let has_same_home = environment("HOME") == std::env::var_os("HOME");
         let is_present = |path: &PathBuf| job.directories.iter().any(|it| path.starts_with(it));
-        let mut entries = project.volumes.into_iter().map(toml::Spanned::into_inner);
-        let entry = entries.find(|entry| file.locate(entry, false).is_some_and(|path| !is_present(&path)));
-        Ok(entry.map(|entry| Self { file, entry }))
-    }
-
-    pub fn is_approved(&self) -> Result<bool, Failure> {
-        Ok(self.file.approval_without_settings()? == Approval::Valid)
-    }
-
-    pub fn project(&self) -> &Path {
-        &self.file.root
+        let entries = project.volumes.into_iter().map(toml::Spanned::into_inner);
+        let entry = entries
+            .filter(|entry| has_same_home || !entry.starts_with("~"))
+            .find(|entry| file.locate(entry, false).is_some_and(|path| !is_present(&path)));
+        Ok(match entry {
+            Some(entry) if file.approval_without_settings(environment)? == Approval::Valid => {
+                Some(Self { file, entry })
+            }
+            _ => None,
+        })
     }
 }
 

@@ -138,6 +138,7 @@ fn job(
         (plan.container.as_ref()).map(|it| it.containment(&mut view, plan.project.as_deref(), description));
     if let Some(containment) = &mut containment {
         containment.keeps_tmpdir = plan.keeps_tmpdir;
+        containment.is_shell = plan.is_shell;
     }
     let has_checkpoints = plan.periodic.checkpoint_every.is_some();
     // These are the options that the job would accept in addition to its own.

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +47,7 @@ pub struct Options {
     /// A callback that looks up an untrusted node's permissions in the configuration. A node is untrusted if
     /// it has `restrict = true`.
     pub grants: Grants,
+    pub shell_warning: ShellWarning,
     /// Where a node on this machine may have contained jobs' temporary files. Confined jobs do not see these paths.
     pub temporary_directories: Vec<PathBuf>,
     /// Directory for the files that lost programs have not finished.
@@ -95,6 +96,10 @@ impl fmt::Debug for Grants {
     }
 }
 
+/// A function that returns the warning for a shell in a directory, if its container lacks a volume of the project there. It takes the
+/// job's [description](afield_link::contain::Containment::description) and environment.
+pub type ShellWarning = fn(&[u8], &[Vec<u8>], &Path) -> Option<String>;
+
 /// A function that loads the configuration of the agent.
 pub type Loader = Box<dyn Fn() -> Result<Options, ConfigError> + Send + Sync>;
 
@@ -102,7 +107,7 @@ pub type Loader = Box<dyn Fn() -> Result<Options, ConfigError> + Send + Sync>;
 pub type ConfigError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Returns the file in which the agent leaves the hashes of files' contents for its successor.
-pub fn saved_hashes(access_history: &std::path::Path) -> PathBuf {
+pub fn saved_hashes(access_history: &Path) -> PathBuf {
     let mut path = access_history.as_os_str().to_owned();
     path.push(".hashes");
     path.into()

@@ -4,7 +4,7 @@
 //! since. It sees neither a contained process's `chdir` nor an `O_PATH` open, and the node sees no end of either. A periodic scan of
 //! `/proc` therefore finds them. A contained `chdir` is reported at once, since home may have closed that descriptor long before.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::AccessRequest;
@@ -42,8 +42,8 @@ struct State {
     found: Directories,
     /// The last complete report.
     reported: Directories,
-    /// The directories that were reported singly since.
-    entered: Directories,
+    /// The directories that were reported singly since. They count for each job, since home warns a shell of the projects that it enters.
+    entered: BTreeSet<(u64, Pid)>,
 }
 
 impl FuseServer {
@@ -68,10 +68,10 @@ impl FuseServer {
         }
 
         let mut state = self.used_directories.0.lock();
-        let is_known = state.reported.contains_key(&inode) || state.entered.contains_key(&inode);
+        let is_known = state.reported.get(&inode) == Some(&job) || state.entered.contains(&(inode, job));
         if !is_known && state.entered.len() < ENTERED_MAX && self.send_directories(vec![(inode, job)], false)
         {
-            state.entered.insert(inode, job);
+            state.entered.insert((inode, job));
         }
     }
 
@@ -116,7 +116,7 @@ impl FuseServer {
         let state = &mut *self.used_directories.0.lock();
         let mut used = std::mem::replace(&mut state.found, found.clone());
         used.extend(found);
-        used.extend(&state.entered);
+        used.extend(state.entered.iter().copied());
 
         let report = Vec::from_iter(used.clone().into_iter().take(USED_DIRECTORIES_MAX));
         if used.keys().eq(state.reported.keys()) || self.send_directories(report, true) {

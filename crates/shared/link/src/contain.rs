@@ -40,6 +40,8 @@ pub struct Containment {
     pub marks: SessionMarks,
     /// Whether the job keeps the `TMPDIR` of its environment.
     pub keeps_tmpdir: bool,
+    /// Whether it is `afield shell`.
+    pub is_shell: bool,
     /// The deputy's nice value when the job starts.
     pub nice: i8,
     /// Whether temporary files may hold the plaintext of `--encrypt`, and so must stay off the node's disk.

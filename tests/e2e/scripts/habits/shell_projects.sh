@@ -1,36 +1,40 @@
-# Needs $shell. Each command leaves a file, so that the shell has shown the prompt after the previous one.
+# A shell is told once of each project whose volume its container lacks.
 # shellcheck shell=bash disable=SC2154
-mkdir -p "$top"/{user,other/below,later}; cp -a "$XDG_CONFIG_HOME/afield" "$top/user"; touch "$top/user/.zshrc"
+mkdir -p "$top"/{user,other/below,nested,later}; cp -a "$XDG_CONFIG_HOME/afield" "$top/user"
 export HOME=$top/user XDG_CONFIG_HOME=$top/user TERM=dumb
-cp afield.toml ../other; cp afield.toml ../later; env -C ../other afield init --approve
+for name in other nested later; do cp afield.toml "../$name"; done
+for name in other nested; do env -C "../$name" afield init --approve; done
 ln -s other/below ../link
 
-job true; mkfifo keys; exec 7<>keys
-script -qfec "env SHELL=$(command -v "$shell") afield shell big" /dev/null <keys >screen & terminal=$!
+job true; mkfifo keys "$top/go"; exec 7<>keys
+script -qfec "env SHELL=$(command -v bash) afield shell big" /dev/null <keys >screen & terminal=$!
+has_warnings() { [ "$(grep -ac 'afield: ' screen)" = "$1" ]; }
 # enter COMMAND COUNT: types the command, and expects that many warnings in all.
 enter() {
-    printf '%s\n' "$1" "touch $top/entered" >&7
-    await rm "$top/entered"
-    echo "echo step-\$AFIELD_NODE-$((++step))" >&7
+    printf '%s\n' "$1" "echo step-\$AFIELD_NODE-$((++step))" >&7
     await grep -aq "step-big-$step" screen
-    equal "$(grep -ac 'afield: ' screen || :)" "$2"
+    await has_warnings "$2"
 }
 step=0
 
 enter 'cd src' 0
 enter "cd $top" 0
-enter 'cd link' 1
-grep -a "lacks the volume .build. of $top/other/afield.toml.*afield shell. in $top/other" screen
+
+# The warning does not wait for the command's end.
+echo "cd link && cat $top/go" >&7
+await grep -a "lacks the volume .build. of $top/other/afield.toml.*afield shell. in $top/other" screen
+echo >"$top/go"
 enter "cd $top/main" 1
 enter "cd $top/other" 1
+echo "cd $top/other" | SHELL=/bin/sh afield shell big 2>&1 | grep 'container lacks'
+enter "sh -c 'cd $top/nested'" 2
 
 # A file counts once it is approved, and so does a new volume of the shell's own project.
-enter "cd $top/later" 1
+enter "cd $top/later" 2
 env -C ../later afield init --approve
-enter true 2
-enter "cd $top/main" 2
+await has_warnings 3
+enter "cd $top/main" 3
 printf '%s\n' 'contain = true' 'volumes = ["build", "more"]' >afield.toml; afield init --approve
-enter true 3
-enter 'env | grep -c AFIELD_SHELL >count' 3
-equal "$(cat count)" 0
+await has_warnings 4
 echo 'exit 0' >&7; wait $terminal
+has_warnings 4

@@ -73,26 +73,9 @@ fn shows_the_node(shell: &str) {
     in_project(&format!("shell={shell}\n{}", script!("habits/shell.sh")));
 }
 
-fn warns_in_other_projects(shell: &str) {
-    require(&[shell]);
-    in_project(&format!("shell={shell}\n{}", script!("habits/shell_projects.sh")));
-}
-
 #[test]
-fn bash_warns_in_other_projects() {
-    warns_in_other_projects("bash");
-}
-
-#[test]
-#[ignore = "long run"]
-fn zsh_warns_in_other_projects() {
-    warns_in_other_projects("zsh");
-}
-
-#[test]
-#[ignore = "long run"]
-fn fish_warns_in_other_projects() {
-    warns_in_other_projects("fish");
+fn any_shell_is_warned_of_other_projects() {
+    in_project(script!("habits/shell_projects.sh"));
 }
 
 #[test]

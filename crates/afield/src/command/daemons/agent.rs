@@ -79,6 +79,7 @@ fn agent_options(settings: &Settings, nodes: KnownNodes) -> AgentOptions {
         access_history: settings.asked.value.clone(),
         state: settings.state.clone(),
         grants: grants(&settings.options),
+        shell_warning: crate::job::nested::shell_warning,
         temporary_directories: afield_daemon::stored::temporary_candidates(&settings.volumes_directory.value),
         nodes,
         store: settings.store(),

@@ -9,6 +9,7 @@ mod owner;
 #[cfg(test)]
 mod tests;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use afield_link::secure::files::{self, FileError, OthersAccess};
@@ -28,8 +29,11 @@ impl ProjectFile {
     }
 
     /// Like [`approval`](Self::approval), for a command within a job, which may be unable to read the settings.
-    pub fn approval_without_settings(&self) -> Result<Approval, FileError> {
-        let folder = Base::Config.own_directory(&|name| std::env::var_os(name));
+    pub fn approval_without_settings(
+        &self,
+        environment: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Result<Approval, FileError> {
+        let folder = Base::Config.own_directory(environment);
         self.approval_in(&folder.join(APPROVALS))
     }
 

@@ -583,6 +583,11 @@ impl Listener {
                         .outages
                         .note_project(pid, job.started_in.get_or_init(|| project.clone()));
                 }
+                if let Err(error) =
+                    session.follow_shell(&job, &request, self.connections.options.shell_warning)
+                {
+                    tracing::warn!("shell {pid} gets no warning of other projects: {error}");
+                }
                 job.recovery.record_in(journal);
                 job.plan_copies(&request, &self.connections.options.state);
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.link.welcome().cpu);

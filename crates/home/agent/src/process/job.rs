@@ -53,6 +53,8 @@ pub struct Job {
     pub(crate) cut_short: OnceLock<String>,
     /// See [`afield_link::contain::Containment::started_in`].
     pub(crate) started_in: OnceLock<afield_link::contain::ProjectRoot>,
+    /// Set if it is `afield shell`.
+    pub(crate) shell: OnceLock<super::shell::Shell>,
     /// Set if it shares its container with the project's other jobs.
     pub(crate) project: OnceLock<afield_link::contain::Project>,
     /// Set if it is contained or has volumes.
@@ -119,6 +121,7 @@ impl Job {
             lost_with: OnceLock::new(),
             cut_short: OnceLock::new(),
             started_in: OnceLock::new(),
+            shell: OnceLock::new(),
             project: OnceLock::new(),
             tenant: OnceLock::new(),
             holdings: OnceLock::new(),

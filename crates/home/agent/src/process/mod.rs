@@ -15,6 +15,7 @@ pub(crate) mod placeholders;
 pub(crate) mod refusals;
 pub(crate) mod runner;
 pub(crate) mod servers;
+pub(crate) mod shell;
 pub(crate) mod status;
 pub(crate) mod supervisor;
 pub(crate) mod tenant;

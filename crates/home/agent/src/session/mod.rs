@@ -55,6 +55,7 @@ pub(crate) mod requests;
 mod rest;
 mod roles;
 mod server;
+mod shells;
 pub(crate) mod start;
 pub(crate) mod table;
 pub(crate) mod wiring;

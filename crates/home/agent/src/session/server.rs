@@ -303,7 +303,7 @@ impl Home for Server<'_> {
             );
             self.session.guests.notices().notice_once(user, text)?;
         }
-        Ok(())
+        self.session.warn_shells(&directories, is_complete)
     }
 
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {

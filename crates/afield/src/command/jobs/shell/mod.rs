@@ -3,8 +3,6 @@
 //! The shell runs the user's startup files, and then afield's code for the prompt. That code arrives through a pipe, because a
 //! confined job or a restricted node might not see a file.
 
-pub mod projects;
-
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::IntoRawFd;
@@ -19,7 +17,7 @@ use crate::failure::{Failure, error_text};
 /// Returns the `afield run` that opens the shell.
 pub fn job(choice: &Shell) -> Result<Run, Failure> {
     let shell = std::env::var_os("SHELL").filter(|name| !name.is_empty());
-    let command = command(shell.unwrap_or_else(|| "/bin/sh".into()), choice).map_err(|error| {
+    let command = command(shell.unwrap_or_else(|| "/bin/sh".into())).map_err(|error| {
         Failure::internal(format!(
             "cannot prepare the shell's prompt: {}; check `ulimit -n`",
             error_text(&error)
@@ -37,33 +35,25 @@ pub fn job(choice: &Shell) -> Result<Run, Failure> {
     Ok(run)
 }
 
-fn command(shell: OsString, choice: &Shell) -> io::Result<Vec<OsString>> {
+fn command(shell: OsString) -> io::Result<Vec<OsString>> {
     // Any other shell has no prompt, and must not read the files of an interactive one.
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(vec![shell]);
     }
 
-    let script = |startup: &str, hook| pass(&startup.replace("@PROJECTS@", &projects::hook(hook, choice)));
     Ok(
         match Path::new(&shell).file_name().unwrap_or_default().as_bytes() {
-            b"bash" => vec![
-                shell,
-                "--rcfile".into(),
-                script(include_str!("startup.bash"), include_str!("projects.bash"))?,
-            ],
+            b"bash" => vec![shell, "--rcfile".into(), pass(include_str!("startup.bash"))?],
             b"zsh" => vec![
                 shell.clone(),
                 "-f".into(),
-                script(include_str!("startup.zsh"), include_str!("projects.zsh"))?,
+                pass(include_str!("startup.zsh"))?,
                 shell,
             ],
             b"fish" => {
                 // fish 3 sources only regular files by name.
                 let mut source = OsString::from("source <");
-                source.push(script(
-                    include_str!("startup.fish"),
-                    include_str!("projects.fish"),
-                )?);
+                source.push(pass(include_str!("startup.fish"))?);
                 vec![shell, "-C".into(), source]
             }
             _ => vec![shell],

@@ -6,4 +6,3 @@ if set -q AFIELD_NODE; and functions -q fish_prompt; and not functions fish_prom
         printf '(%s) %s' "$AFIELD_NODE" (__afield_prompt | string collect)
     end
 end
-@PROJECTS@

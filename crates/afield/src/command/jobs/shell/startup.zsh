@@ -7,10 +7,8 @@ directory=$(mktemp -d) || exec "$1"
 restore='unset ZDOTDIR'
 [[ -z ${ZDOTDIR+set} ]] || restore="export ZDOTDIR=${(q)ZDOTDIR}"
 print -rl -- "command rm -r ${(q)directory}" "$restore" '
-@PROJECTS@
 # Themes set PS1 before each prompt, so this runs after them each time. A prompt that names the variable is left alone.
 __afield_prompt() {
-    __afield_project
     emulate -L zsh
     local prefix=${AFIELD_NODE:+"(${AFIELD_NODE//[^[:alnum:]@:._\/-]/?}) "}
     [[ $PS1 == *AFIELD_NODE* || $PS1 == *"$prefix"* ]] || PS1=$prefix$PS1
