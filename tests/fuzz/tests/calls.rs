@@ -535,6 +535,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn shares_volume(&self, _: Pid, _: Vec<u8>, _: u64) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn uses_directories(&self, _: Vec<(u64, Pid)>, _: bool) -> Result<(), ()> {
         Ok(())
     }

@@ -17,7 +17,7 @@ use crate::processes::{JobMembership, Recipients};
 const PROCEDURES: &str = "fork children unfork exec name title exit stop crashes needs_cpu unsupported refused deserted \
     clocks receipts leftovers_changed check_program opened_from_cache keep_stderr listed ports \
     starves spooling waits notice vacate evict farewell released ping descriptors ignores reap opened maps set is_linked path_of \
-    uses_directories idle_jobs";
+    uses_directories idle_jobs shares_volume";
 
 /// The `ioctl` commands allowed to a job with access limits. `TIOCSTI`, for example, is left out because it
 /// could type commands into the user's shell.

@@ -19,7 +19,6 @@ use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_intercept::SupervisorState;
 use afield_intercept::members::MemberCalls;
 use afield_intercept::refused_ports::RefusedPorts;
-use afield_link::contain::SHARED_VOLUME_RISK;
 use afield_link::deferred::Scope;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
@@ -166,27 +165,24 @@ pub(crate) fn start(
     .map(drop)
 }
 
-/// Also warns a project's job of a container that its agent does not know.
+/// For a project's job, also reports a container that its agent does not know.
 fn mark_volumes(supervisor: &SupervisorState, spawn: &Spawn, loan: &Loan) -> io::Result<Option<Marks>> {
     let Some(containment) = &spawn.containment else {
         return Ok(None);
     };
     let marks = Marks::set(loan, &containment.marks);
 
-    let text = match &marks {
-        Ok(marks) => marks.shared.as_ref().map(|volume| {
-            format!(
-                "this job shares the volume {} with another container, which is from before a restart of home, from another agent, \
-                 or under another name of this node. {SHARED_VOLUME_RISK}. See `afield ps` and `afield stop`",
-                volume.display()
-            )
-        }),
-        Err(error) => Some(format!("cannot tell whether another container uses this job's volumes: {error}")),
+    let home = &supervisor.context.home;
+    let sent = match marks.as_ref().map(|marks| marks.shared.clone()) {
+        _ if containment.started_in.is_none() => Ok(()),
+        Ok(None) => Ok(()),
+        Ok(Some((volume, mark))) => home.shares_volume(spawn.pid, volume.into_os_string().into_vec(), mark),
+        Err(error) => home.notice(
+            spawn.pid,
+            format!("cannot tell whether another container uses this job's volumes: {error}"),
+        ),
     };
-    if let Some(text) = text.filter(|_| containment.started_in.is_some()) {
-        let home = &supervisor.context.home;
-        home.notice(spawn.pid, text).map_err(io::Error::other)?;
-    }
+    sent.map_err(io::Error::other)?;
     Ok(marks.ok())
 }
 

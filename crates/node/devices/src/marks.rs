@@ -12,15 +12,12 @@ use afield_link::contain::SessionMarks;
 
 use crate::{Loan, sys};
 
-/// The first byte that no session has.
-const END: i64 = 1 << u32::BITS;
-
 /// One job's marks.
 #[derive(Debug, Default)]
 pub struct Marks {
     locks: Vec<OwnedFd>,
-    /// The path in jobs of a volume that has the mark of an unknown session.
-    pub shared: Option<PathBuf>,
+    /// The path in jobs of a volume that has the mark of an unknown session, and that mark.
+    pub shared: Option<(PathBuf, u64)>,
 }
 
 impl Marks {
@@ -29,32 +26,39 @@ impl Marks {
         let mut marks = Self::default();
         for volume in loan.directories.iter().filter(|it| it.lock.is_some()) {
             let folder = volume.source.parent().ok_or(io::ErrorKind::NotFound)?;
-            let (lock, is_shared) = mark(folder, sessions)?;
+            let (lock, unknown) = mark(folder, sessions)?;
 
             marks.locks.push(lock);
-            if is_shared {
-                marks.shared.get_or_insert_with(|| volume.request.target().into());
+            if let Some(mark) = unknown {
+                marks
+                    .shared
+                    .get_or_insert_with(|| (volume.request.target().into(), mark));
             }
         }
         Ok(marks)
     }
 }
 
-/// Also returns whether an unknown session has marked `folder`. Of two that do so at once, at least one notices.
-fn mark(folder: &Path, sessions: &SessionMarks) -> io::Result<(OwnedFd, bool)> {
+/// Also returns the mark of an unknown session on `folder`. Of two that set theirs at once, at least one notices.
+fn mark(folder: &Path, sessions: &SessionMarks) -> io::Result<(OwnedFd, Option<u64>)> {
+    let offset = |mark: &u64| (mark % SessionMarks::END) as i64;
     let lock = OwnedFd::from(File::open(folder)?);
-    sys::record_lock(&lock, libc::F_OFD_SETLK, libc::F_RDLCK, sessions.own.into())?;
+    sys::record_lock(&lock, libc::F_OFD_SETLK, libc::F_RDLCK, offset(&sessions.own))?;
 
     let known = sessions.known.iter().chain([&sessions.own]);
-    let mut bounds = Vec::from_iter(known.map(|mark| i64::from(*mark)).chain([-1, END]));
+    let mut bounds = Vec::from_iter(known.map(offset).chain([-1, SessionMarks::END as i64]));
     bounds.sort_unstable();
-    for gap in bounds.windows(2).map(|pair| pair[0] + 1..pair[1]) {
-        if !gap.is_empty() && sys::range_lock(&lock, libc::F_OFD_GETLK, libc::F_WRLCK, gap)? != libc::F_UNLCK
-        {
-            return Ok((lock, true));
+    for gap in bounds
+        .windows(2)
+        .map(|pair| pair[0] + 1..pair[1])
+        .filter(|gap| !gap.is_empty())
+    {
+        let found = sys::range_lock(&lock, libc::F_OFD_GETLK, libc::F_WRLCK, gap)?;
+        if i32::from(found.l_type) != libc::F_UNLCK {
+            return Ok((lock, Some(found.l_start as u64)));
         }
     }
-    Ok((lock, false))
+    Ok((lock, None))
 }
 
 #[cfg(test)]
@@ -63,16 +67,16 @@ mod tests {
 
     #[test]
     fn only_unknown_sessions_count() {
-        for other in [0, 6, 8, u32::MAX] {
+        for other in [0, 6, 8, SessionMarks::END - 1] {
             let folder = tempfile::tempdir().unwrap();
-            let set = |own, known: &[u32]| {
+            let set = |own, known: &[u64]| {
                 let known = known.into();
                 mark(folder.path(), &SessionMarks { own, known }).unwrap()
             };
 
-            let (_first, is_shared) = set(other, &[]);
-            assert!(!is_shared && !set(other, &[7]).1 && !set(7, &[9, other, 7]).1);
-            assert!(set(7, &[5, 9]).1);
+            let (_first, unknown) = set(other, &[]);
+            assert_eq!([unknown, set(other, &[7]).1, set(7, &[9, other, 7]).1], [None; 3]);
+            assert_eq!(set(7, &[5, 9]).1, Some(other));
         }
     }
 }

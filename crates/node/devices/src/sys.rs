@@ -7,11 +7,16 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 /// Calls `fcntl` with `F_GETLK` or `F_SETLK` for the byte at `offset`. Returns the `l_type` field of the
 /// `struct flock` after the call.
 pub(crate) fn record_lock(file: &OwnedFd, command: i32, kind: i32, offset: i64) -> io::Result<i32> {
-    range_lock(file, command, kind, offset..offset + 1)
+    Ok(range_lock(file, command, kind, offset..offset + 1)?.l_type.into())
 }
 
-/// Like [`record_lock`], for a `range` that is not empty, and also with the commands for open file descriptions.
-pub(crate) fn range_lock(file: &OwnedFd, command: i32, kind: i32, range: Range<i64>) -> io::Result<i32> {
+/// Like [`record_lock`], for a `range` that is not empty, and also with the commands for open file descriptions. Returns the whole record.
+pub(crate) fn range_lock(
+    file: &OwnedFd,
+    command: i32,
+    kind: i32,
+    range: Range<i64>,
+) -> io::Result<libc::flock> {
     let mut lock = libc::flock {
         l_type: kind as i16,
         l_whence: libc::SEEK_SET as i16,
@@ -21,7 +26,7 @@ pub(crate) fn range_lock(file: &OwnedFd, command: i32, kind: i32, range: Range<i
     };
     // SAFETY: these commands access only the record, which outlives the call.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
-        0 => Ok(lock.l_type.into()),
+        0 => Ok(lock),
         _ => Err(io::Error::last_os_error()),
     }
 }

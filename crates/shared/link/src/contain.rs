@@ -108,14 +108,15 @@ pub struct Project {
 /// The numbers with which sessions mark the volumes that their containers use. The agent sets them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionMarks {
-    pub own: u32,
-    /// Those of the agent's sessions with the node. The node reports the containers of any other.
-    pub known: Vec<u32>,
+    pub own: u64,
+    /// Those of the agent's sessions with the node. The node reports any other.
+    pub known: Vec<u64>,
 }
 
-/// Ends a message about a volume that two containers use.
-pub const SHARED_VOLUME_RISK: &str =
-    "Pid files exclude nobody across containers, so do not run the same server in both";
+impl SessionMarks {
+    /// All marks are below this number, which is a valid offset in a file.
+    pub const END: u64 = 1 << 62;
+}
 
 /// The processes of a contained job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

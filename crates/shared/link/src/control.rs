@@ -366,6 +366,9 @@ pub trait Home {
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: Pid, text: String);
+    /// Reports that a `volume` of the contained job `pid` has the [mark](crate::contain::SessionMarks) of an unknown session.
+    #[maybe]
+    fn shares_volume(&self, pid: Pid, volume: Vec<u8>, mark: u64);
     /// Asks home to tell the user about the ports of the contained job `pid`.
     #[maybe]
     fn ports(&self, pid: Pid, report: PortReport);

@@ -213,7 +213,9 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
     arena.start_relay(&[]);
 
     arena.prepare(&format!(
-        r#"{path}; cd ours; afield stop
+        r#"{path}; cd ours
+        afield run --on node true 2>&1 | grep 'shares the volume .* because that one is from an earlier agent, which has ended'
+        afield stop
         [ "$(checked afield ps | grep -c orphaned)" = 1 ]
         [ "$(afield run --on node cat volume/data)" = saved ]
         afield stop | grep 'nothing to stop'

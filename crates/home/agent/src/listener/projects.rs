@@ -5,7 +5,6 @@
 //!
 //! The agent knows only its own containers. The node reports those of other sessions, which it tells by their marks on the volumes.
 
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,8 +28,6 @@ const CREDENTIALS: [&str; 4] = ["Uid", "Gid", "Groups", "CapEff"];
 pub(super) struct Projects {
     /// The jobs that have been admitted, but may not be among a session's processes yet.
     starting: Mutex<Vec<(Pid, Arc<Tenant>)>>,
-    /// Makes this agent's marks differ from any other's.
-    seed: RandomState,
 }
 
 /// Keeps a job among the starting ones.
@@ -80,10 +77,9 @@ impl Projects {
         others.retain(|(_, other)| other.node == tenant.node);
 
         if let Some(containment) = &mut request.spawn.containment {
-            let mark = |session: &Session| self.seed.hash_one(session.link.number()) as u32;
             containment.marks = SessionMarks {
-                own: mark(session),
-                known: sessions.iter().map(|it| mark(it)).collect(),
+                own: session.outages.volume_mark(),
+                known: sessions.iter().map(|it| it.outages.volume_mark()).collect(),
             };
         }
         Ok(Some(Admission {

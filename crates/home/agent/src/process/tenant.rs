@@ -3,11 +3,15 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use afield_link::contain::{Project, SHARED_VOLUME_RISK};
+use afield_link::contain::Project;
 use afield_link::resources::NodeDirectory;
 use afield_linux::Pid;
 use afield_text::shown_path;
 use afield_view::View;
+
+/// Ends a message about a volume that two containers use.
+pub(crate) const SHARED_VOLUME_RISK: &str =
+    "Pid files exclude nobody across containers, so do not run the same server in both";
 
 /// A job that uses a container or volumes on a node.
 #[derive(Debug, Default)]

@@ -363,6 +363,10 @@ impl Home for Server<'_> {
         self.session.guests.notices().notice(pid, &text)
     }
 
+    fn shares_volume(&self, pid: Pid, volume: Vec<u8>, mark: u64) -> Result<(), SessionError> {
+        self.session.outages.report_shared_volume(pid, &volume, mark)
+    }
+
     fn ports(&self, pid: Pid, report: afield_link::ports::PortReport) -> Result<(), SessionError> {
         self.session.reports.report_ports(pid, &report)
     }

@@ -474,6 +474,7 @@ fn call_every_procedure(s: &mut Scene) {
                 .begin_receipts((0..64).map(afield_link::undelivered::Target::Inode).collect())
                 .map(|call| pending.push(Box::new(call))),
             "idle_jobs" => home.idle_jobs(vec![afield_linux::Pid::new(pid)]),
+            "shares_volume" => home.shares_volume(afield_linux::Pid::new(pid), Vec::new(), u64::MAX),
             "leftovers_changed" => home.leftovers_changed(),
             "uses_directories" => home.uses_directories(
                 Vec::from_iter((0..64).map(|inode| (inode, afield_linux::Pid::new(pid)))),

@@ -52,7 +52,7 @@ pub(crate) struct Fetcher {
     /// Whether the node itself is restricted. A view can also have the restrictions of other nodes.
     is_restricted: AtomicBool,
     /// The node's other sessions that have no contact, as last reported.
-    detached: Mutex<Vec<Detached>>,
+    pub(super) detached: Mutex<Vec<Detached>>,
     /// Whether a thread waits for its turn to fetch.
     is_queued: AtomicBool,
     /// Why the node still has writes for this machine. The next job says so.

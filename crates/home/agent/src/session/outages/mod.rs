@@ -9,6 +9,7 @@ pub(crate) mod reachability;
 mod stale_reads;
 mod survival;
 pub(crate) mod unreported_reads;
+mod volume_marks;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
