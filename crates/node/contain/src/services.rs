@@ -30,6 +30,8 @@ pub(crate) enum Service {
     NameCache { host: Vec<u8> },
     /// gpg-agent, whose pinentry opens the terminal that a client names. At home, the client's `terminal` is called `at_home`.
     KeyAgent { terminal: String, at_home: String },
+    /// GnuPG's keyboxd. A client offers it a pipe for the results, and takes them from the socket if that has not arrived.
+    KeyBox,
 }
 
 impl Service {
@@ -38,6 +40,7 @@ impl Service {
         match self {
             Self::Display { cookie, is_unix } => Some(adapt_setup(request, cookie.as_ref(), *is_unix)),
             Self::NameCache { host } => (!is_beyond_nscd(request, host)).then(|| request.to_vec()),
+            Self::KeyBox => Some(request.to_vec()),
             Self::KeyAgent { terminal, at_home } => {
                 let rest = request.strip_prefix(format!("{TERMINAL_OPTION}{terminal}").as_bytes());
                 Some(match rest {
@@ -51,7 +54,12 @@ impl Service {
     }
 
     pub fn adapts_only_first_request(&self) -> bool {
-        !matches!(self, Self::KeyAgent { .. })
+        !matches!(self, Self::KeyAgent { .. } | Self::KeyBox)
+    }
+
+    /// Returns whether the descriptors in a request may be dropped.
+    pub fn needs_no_descriptors(&self) -> bool {
+        matches!(self, Self::KeyBox)
     }
 }
 

@@ -172,6 +172,20 @@ END
     stop
 }
 
+key_boxes() {
+    mkdir here there
+    ./terminal serve here/S.keyboxd &
+    local server=$!
+    await test -S here/S.keyboxd
+    equal "$(run ./terminal offer here/S.keyboxd 2>&1)" 'OUTPUT FD'
+    kill "$server"
+
+    run sh -c './terminal serve there/S.keyboxd > /dev/null 2>&1 &'
+    await test -S there/S.keyboxd
+    fails 0 'gpgconf --launch keyboxd. at home' run ./terminal offer there/S.keyboxd
+    stop
+}
+
 a_passphrase() {
     ln -s "$(command -v python3)" pinentry-test
     open_shell 'tty > name; read -r line; echo "$line" > line' @prompting secret @answer public

@@ -1,4 +1,4 @@
-"""Plays the user's terminal, gpg, gpg-agent and pinentry for endings.sh."""
+"""Plays the user's terminal, gpg, gpg-agent, keyboxd and pinentry for endings.sh."""
 
 import contextlib
 import os
@@ -81,6 +81,19 @@ def ask(path):
         client.sendall(b"\n")
         answer = answers.readline()
     print(answer.partition("=")[2], end="")
+
+
+def offer(path):
+    """Sends a pipe, and prints the answer to the next request."""
+    client = socket.socket(socket.AF_UNIX)
+    client.connect(path)
+    answers = client.makefile()
+    client.sendall(b"RESET\n")
+    answers.readline()
+    socket.send_fds(client, [b"# descriptor is in flight\n"], [os.pipe()[1]])
+    answers.readline()
+    client.sendall(b"OUTPUT FD\n")
+    print(answers.readline(), end="")
 
 
 def occupy(name):

@@ -98,6 +98,7 @@ modes! {
     each_session_has_its_own_controlling_terminal: |mode| scenario(mode, "controlling_terminals");
     no_name_leads_home_to_another_terminal: |mode| scenario(mode, "terminal_names");
     a_pane_has_no_number_of_homes: |mode| scenario(mode, "pane_numbers");
+    keyboxd_serves_a_container_from_home: |mode| scenario(mode, "key_boxes");
     pinentry_at_home_gets_the_keys: |mode| scenario(mode, "a_passphrase");
     tmux_runs_on_both_sides: |mode| {
         require(&["tmux"]);

@@ -252,7 +252,11 @@ fn connect_by_path(
         (None, Some(placeholder)) => placeholder.is(&file)?,
         (found, _) => found == Some(FileType::Socket),
     };
-    if !leads_home || is_bound_on_node(&file)? {
+    if !leads_home {
+        return EXECUTE;
+    }
+    if is_bound_on_node(&file)? {
+        services::note_local_server(init, path);
         return EXECUTE;
     }
     calls::require_jobs_user(init, call, "connect to home's named sockets")?;

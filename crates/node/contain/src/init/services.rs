@@ -19,6 +19,7 @@ use crate::messages::{Address, ToRelay};
 use crate::services::{Cookie, Service, find_cookie, notify_address};
 
 const DISPLAY_PORT_FIRST: u16 = 6000;
+const KEY_BOX: &[u8] = b"/S.keyboxd";
 const AUTHORITY_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn recognize(init: &Init, call: &MemberCall, address: &Address) -> Option<Service> {
@@ -28,6 +29,7 @@ pub(super) fn recognize(init: &Init, call: &MemberCall, address: &Address) -> Op
             return Some(Service::NameCache { host });
         }
         Address::Path(path) if path.ends_with(b"/S.gpg-agent") => return key_agent(init, call),
+        Address::Path(path) if path.ends_with(KEY_BOX) => return Some(Service::KeyBox),
         Address::Path(path) => str::from_utf8(path)
             .ok()?
             .rsplit_once("/.X11-unix/X")?
@@ -45,6 +47,15 @@ pub(super) fn recognize(init: &Init, call: &MemberCall, address: &Address) -> Op
         cookie: cookie(init, call, &display),
         is_unix: matches!(address, Address::Path(_)),
     })
+}
+
+/// Call when a member connects to a socket that another has bound at `path` among home's files, where home cannot reach it.
+pub(super) fn note_local_server(init: &Init, path: &[u8]) {
+    if path.ends_with(KEY_BOX) {
+        let text = "gpg uses a keyboxd in the container, which locks your public keys against gpg at home. One at home serves both: run \
+                    `gpgconf --kill keyboxd` in the container, and then `gpgconf --launch keyboxd` at home";
+        init.tell_user(text.to_owned());
+    }
 }
 
 /// Only the job's own terminal has a counterpart at home. For another, such as a pane of tmux, home gets a name that leads nowhere.

@@ -68,6 +68,10 @@ impl Pump {
     }
 
     fn receive(&mut self, source: usize) -> io::Result<()> {
+        let losses = match self.service.as_ref().is_some_and(Service::needs_no_descriptors) {
+            true if source == JOB => ReturnFlags::TRUNC,
+            _ => ReturnFlags::CTRUNC | ReturnFlags::TRUNC,
+        };
         let (socket, flow) = (&self.sockets[source], &mut self.flows[source]);
         let received = match self.is_unix {
             false => rustix::io::read(socket, &mut flow.buffer[..]),
@@ -77,7 +81,7 @@ impl Pump {
                 &mut Default::default(),
                 RecvFlags::DONTWAIT,
             ) {
-                Ok(message) if message.flags.intersects(ReturnFlags::CTRUNC | ReturnFlags::TRUNC) => {
+                Ok(message) if message.flags.intersects(losses) => {
                     return Err(io::Error::other(
                         "it cannot carry descriptors or very long messages; run this program without --contain",
                     ));
