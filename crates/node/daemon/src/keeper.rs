@@ -57,6 +57,9 @@ const IDLE_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How long a draining node waits for an agent that has closed its connection. A living one reconnects at once.
 const RETURN_TIME_MAX: Timer = Timer::new("drain-return", Duration::from_secs(10), Duration::from_secs(1));
 
+/// Lets tests shorten the time that orphans have before `SIGTERM`, without ending their session.
+const ORPHAN_TIME_MAX: Timer = Timer::new("orphans", Duration::MAX, Duration::ZERO);
+
 /// A connection that ends after less silence than this has been closed. The link's own timeout is longer.
 const CLOSING_SILENCE_MAX: Duration = Duration::from_secs(5);
 
@@ -396,9 +399,12 @@ impl Keeper {
                 .ledger()
                 .note_outage(silence >= LONG_SILENCE || state.is_orphan);
             state.ended.extend(&requests.jobs);
-            let in_the_way = (state.is_orphan && is_draining && self.acts_alone).then(|| self.jobs(state));
-            let in_the_way = in_the_way.into_iter().flatten().map(|job| job.pid);
-            self.terminate(state, in_the_way.chain(requests.terminations.iter().copied()));
+            // The end of the grace period would kill them unsaved.
+            let time = self.grace.saturating_sub(TERMINATION_TIME_MAX);
+            let is_over = is_draining || silence >= time.min(ORPHAN_TIME_MAX.get());
+            let ending = (state.is_orphan && is_over && self.acts_alone).then(|| self.jobs(state));
+            let ending = ending.into_iter().flatten().map(|job| job.pid);
+            self.terminate(state, ending.chain(requests.terminations.iter().copied()));
             if state.is_orphan && is_due {
                 state
                     .ended

@@ -226,6 +226,27 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
 }
 
 #[test]
+fn an_orphan_can_save_before_the_grace_period_ends() {
+    let mut arena = Arena::new(Mode::TCP);
+    arena.set_grace("600");
+    arena.shorten_timer("orphans");
+    arena.start_node();
+    let home = arena.fingerprint(arena.afield(&[]));
+    arena.admit(&format!("priority=normal,volumes=yes {home}\n"));
+    arena.write("daemon.sh", script!("orphans/daemon.sh"));
+
+    let run = "afield run --on node --contain --node-volume volume";
+    let job = arena.start(&arena.bash(&format!("exec {run} sh daemon.sh")));
+    arena.output(&format!("await {run} test -e volume/up"));
+    outage::kill_agent(&arena, &job, false);
+
+    arena.output(&format!("await {run} grep -s saved volume/data"));
+    job.wait().expect_exit(125);
+    arena.output("await sh -c 'afield nodes && ! afield ps | grep orphaned'");
+    arena.expect_clean();
+}
+
+#[test]
 fn a_session_without_a_link_ends_unless_it_has_an_exit_status() {
     let mut arena = patient_node();
     arena.run(&arena.afield_script("true")).expect_exit(0);
