@@ -531,6 +531,14 @@ impl Home for StubPeer {
         Ok(None)
     }
 
+    fn idle_jobs(&self, _: Vec<Pid>) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn shares_volume(&self, _: Pid, _: Vec<u8>, _: u64) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn uses_directories(&self, _: Vec<(u64, Pid)>, _: bool) -> Result<(), ()> {
         Ok(())
     }

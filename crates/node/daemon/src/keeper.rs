@@ -38,7 +38,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use tracing::{debug, info, warn};
 
 use crate::journal::Process;
-use crate::outage::orphans;
+use crate::outage::{idle_jobs, orphans};
 use crate::session::SessionOptions;
 
 /// Makes a session save its writes and die.
@@ -56,6 +56,9 @@ const IDLE_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a draining node waits for an agent that has closed its connection. A living one reconnects at once.
 const RETURN_TIME_MAX: Timer = Timer::new("drain-return", Duration::from_secs(10), Duration::from_secs(1));
+
+/// Lets tests shorten the time that orphans have before `SIGTERM`, without ending their session.
+const ORPHAN_TIME_MAX: Timer = Timer::new("orphans", Duration::MAX, Duration::ZERO);
 
 /// A connection that ends after less silence than this has been closed. The link's own timeout is longer.
 const CLOSING_SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -230,6 +233,12 @@ impl Keeper {
         start("keeper", move || keeping.run(&requests))?;
         // A full link blocks this one.
         start("receipts", move || asking.talk_to_home())?;
+
+        // With the node's network, a daemon may still have clients.
+        if keeper.acts_alone && hello.resources.is_contained && !hello.resources.network {
+            let context = Arc::clone(context);
+            start("idle jobs", move || idle_jobs::report(&context))?;
+        }
         Ok(Some(keeper))
     }
 
@@ -390,9 +399,12 @@ impl Keeper {
                 .ledger()
                 .note_outage(silence >= LONG_SILENCE || state.is_orphan);
             state.ended.extend(&requests.jobs);
-            let in_the_way = (state.is_orphan && is_draining && self.acts_alone).then(|| self.jobs(state));
-            let in_the_way = in_the_way.into_iter().flatten().map(|job| job.pid);
-            self.terminate(state, in_the_way.chain(requests.terminations.iter().copied()));
+            // The end of the grace period would kill them unsaved.
+            let time = self.grace.saturating_sub(TERMINATION_TIME_MAX);
+            let is_over = is_draining || silence >= time.min(ORPHAN_TIME_MAX.get());
+            let ending = (state.is_orphan && is_over && self.acts_alone).then(|| self.jobs(state));
+            let ending = ending.into_iter().flatten().map(|job| job.pid);
+            self.terminate(state, ending.chain(requests.terminations.iter().copied()));
             if state.is_orphan && is_due {
                 state
                     .ended
@@ -455,8 +467,7 @@ impl Keeper {
             waits: Vec::from_iter(state.survey.waits.iter().take(LISTED_MAX).cloned()),
             jobs,
             directories: state.directories.clone(),
-            projects: projects.into_iter().collect(),
-            ..self.description.clone()
+            ..self.description.clone().with_projects(projects)
         }))?;
         claim.acknowledge(&requests)?;
         if is_due {

@@ -366,6 +366,9 @@ pub trait Home {
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: Pid, text: String);
+    /// Reports that a `volume` of the contained job `pid` has the [mark](crate::contain::SessionMarks) of an unknown session.
+    #[maybe]
+    fn shares_volume(&self, pid: Pid, volume: Vec<u8>, mark: u64);
     /// Asks home to tell the user about the ports of the contained job `pid`.
     #[maybe]
     fn ports(&self, pid: Pid, report: PortReport);
@@ -426,6 +429,9 @@ pub trait Home {
     /// Reports that [`Node::leftovers`] would give another result.
     #[maybe]
     fn leftovers_changed(&self);
+    /// Reports the contained jobs that have only waiting daemons and shells. The list replaces the earlier one.
+    #[maybe]
+    fn idle_jobs(&self, relays: Vec<Pid>);
     /// Reports a call that cannot complete during an outage. The report arrives afterwards, just behind the call.
     #[maybe]
     fn waits(&self, call: WaitingCall);

@@ -50,6 +50,23 @@ stop_from_inside() {
     wait "$job"
 }
 
+stop_after_a_rename() {
+    # Without birth times, a directory has no identity.
+    [ "$(stat -c %W .)" != 0 ] || return 0
+    local top=$PWD
+    for name in moved other; do
+        mkdir $name
+        (cd $name; configure; run sh -c "cd $top; setsid sh server $name > /dev/null 2>&1 &")
+    done
+    are_up moved other
+
+    mv moved renamed
+    env -C renamed afield stop
+    have_saved moved
+    test ! -e other.signals
+    env -C other afield stop
+}
+
 # Starts daemons of each kind, and a job that would succeed if it were only terminated.
 leave_daemons() {
     run sh -c 'setsid sh server left > /dev/null 2>&1 &'
@@ -133,6 +150,39 @@ END
     equal "$own $asked $translated" "$real $real $real"
     [[ $inner = /* && ! -e $inner && $substitute = /dev/pts/* && ! -e $substitute ]]
     kill "$agent"
+    stop
+}
+
+pane_numbers() {
+    cat > user <<'END'
+tty
+"$@" --no-project --contain sh -c 'tty; ./terminal show tty'
+"$@" sh -c 'setsid sleep 1000 < /dev/null > /dev/null 2>&1 & tty; ./terminal show tty'
+END
+    ./terminal show sh -e user afield run --quiet --on "$node" > screen
+    read -r real own pane shared shared_pane <<< "$(xargs < screen)"
+    equal "$own $shared" "$real $real"
+
+    # The number of a job's terminal is not left free after its end.
+    ./terminal show afield run --quiet --on "$node" true
+    later=$(run python3 -Sc 'import os; print(os.ttyname(os.openpty()[1]))' < /dev/null)
+    for name in "$pane" "$shared_pane" "$later"; do
+        test "${name##*/}" -gt $((${real##*/} + 50))
+    done
+    stop
+}
+
+key_boxes() {
+    mkdir here there
+    ./terminal serve here/S.keyboxd &
+    local server=$!
+    await test -S here/S.keyboxd
+    equal "$(run ./terminal offer here/S.keyboxd 2>&1)" 'OUTPUT FD'
+    kill "$server"
+
+    run sh -c './terminal serve there/S.keyboxd > /dev/null 2>&1 &'
+    await test -S there/S.keyboxd
+    fails 0 'gpgconf --launch keyboxd. at home' run ./terminal offer there/S.keyboxd
     stop
 }
 

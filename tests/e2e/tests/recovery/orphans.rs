@@ -213,13 +213,36 @@ fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
     arena.start_relay(&[]);
 
     arena.prepare(&format!(
-        r#"{path}; cd ours; afield stop
+        r#"{path}; cd ours
+        afield run --on node true 2>&1 | grep 'shares the volume .* because that one is from an earlier agent, which has ended'
+        afield stop
         [ "$(checked afield ps | grep -c orphaned)" = 1 ]
         [ "$(afield run --on node cat volume/data)" = saved ]
         afield stop | grep 'nothing to stop'
-        cd ../other; afield stop; [ "$(afield ps --json)" = '[]' ]"#
+        cd ..; [ $(stat -c %W .) = 0 ] || mv other other.renamed; cd other*; afield stop; [ "$(afield ps --json)" = '[]' ]"#
     ));
     jobs.wait().expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn an_orphan_can_save_before_the_grace_period_ends() {
+    let mut arena = Arena::new(Mode::TCP);
+    arena.set_grace("600");
+    arena.shorten_timer("orphans");
+    arena.start_node();
+    let home = arena.fingerprint(arena.afield(&[]));
+    arena.admit(&format!("priority=normal,volumes=yes {home}\n"));
+    arena.write("daemon.sh", script!("orphans/daemon.sh"));
+
+    let run = "afield run --on node --contain --node-volume volume";
+    let job = arena.start(&arena.bash(&format!("exec {run} sh daemon.sh")));
+    arena.output(&format!("await {run} test -e volume/up"));
+    outage::kill_agent(&arena, &job, false);
+
+    arena.output(&format!("await {run} grep -s saved volume/data"));
+    job.wait().expect_exit(125);
+    arena.output("await sh -c 'afield nodes && ! afield ps | grep orphaned'");
     arena.expect_clean();
 }
 

@@ -3,7 +3,7 @@
 //! The signals go through the deputies, so that a job that is frozen or stopped reacts as it does to `kill`. A job without contact gets
 //! `SIGTERM` when its node is back, and its time begins then.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -11,20 +11,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::signals;
-use afield_link::contain::{SI_MEMBERS, TERMINATION_TIME_MAX};
-use afield_linux::{Errno, Pid, process};
+use afield_link::contain::{ProjectRoot, SI_MEMBERS, TERMINATION_TIME_MAX};
+use afield_linux::{Errno, Pid, Timer, process};
 use afield_proto::channel::ChannelError;
 use afield_proto::messages::Answer;
 
 use super::{Listener, reply};
 use crate::process::deputies::DeputyEntry;
+use crate::process::job::Job;
 use crate::session::{Session, SessionError};
 use crate::threads::small_thread;
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A shutdown signals the agent, the deputies and ssh in any order. All of them have their signals after this time.
-const SETTLING_TIME: Duration = Duration::from_millis(100);
+const SETTLING_TIME: Timer = Timer::new("shutdown-settling", Duration::from_millis(100), Duration::ZERO);
+
+/// How long a shutdown waits for a link to come back.
+const RECONNECTION_TIME: Timer = Timer::new("shutdown-reconnection", Duration::from_secs(5), Duration::ZERO);
+
+const TERMINATION_TIME: Timer = Timer::new("termination", TERMINATION_TIME_MAX, Duration::from_millis(500));
 
 impl Listener {
     /// The client may be a process of one of the jobs, so nothing depends on it after the answer.
@@ -34,12 +40,14 @@ impl Listener {
         jobs: &[Pid],
         project: Option<OsString>,
     ) -> Result<(), ChannelError> {
-        let sessions = &self.connections.sessions;
-        let named = sessions
-            .deputies()
-            .into_iter()
-            .filter(|it| jobs.contains(&it.job));
-        let records = Vec::from_iter(named.map(|deputy| Arc::clone(&deputy.job_record)));
+        // Within a container, the client may be unable to identify a renamed project.
+        let (sessions, project) = (&self.connections.sessions, project.map(ProjectRoot::at));
+        let is_named = |deputy: &Arc<DeputyEntry>| {
+            let roots = deputy.job_record.started_in.get().zip(project.as_ref());
+            jobs.contains(&deputy.job) || roots.is_some_and(|(root, project)| root.has_become(project))
+        };
+        let named = sessions.deputies().into_iter().filter(is_named);
+        let mut endings = HashMap::<_, _>::from_iter(named.map(|it| (it.job, JobEnding::begin(&it))));
         reply(&socket, Answer::Ending)?;
         drop(socket);
 
@@ -51,35 +59,69 @@ impl Listener {
         }
 
         // A job's daemons get a new deputy when its first process ends.
-        for send in [terminate, |pid| process::kill(pid, libc::SIGKILL)] {
-            let (mut began, mut signalled) = (Instant::now(), HashSet::new());
-            while began.elapsed() < TERMINATION_TIME_MAX {
-                let mut left = sessions.deputies();
-                left.retain(|deputy| records.iter().any(|job| Arc::ptr_eq(job, &deputy.job_record)));
-                if left.is_empty() {
-                    return Ok(());
+        loop {
+            let mut is_pending = false;
+            for session in sessions.all() {
+                let is_away = session.outages.contact().is_unreachable();
+                for deputy in session.guests.all_deputies() {
+                    let ending = endings.get_mut(&deputy.job);
+                    is_pending |= ending.is_some_and(|ending| ending.advance(&deputy, is_away));
                 }
-
-                let is_away = |session: &Arc<Session>| {
-                    session.outages.contact().is_unreachable()
-                        && left.iter().any(|it| session.guests.deputy(it.pid).is_some())
-                };
-                if sessions.all().iter().any(is_away) {
-                    began = Instant::now();
-                }
-
-                for deputy in left.iter().filter(|it| !it.is_dead() && signalled.insert(it.pid)) {
-                    log_failure(deputy.pid, send(deputy.pid));
-                }
-                std::thread::sleep(POLL_INTERVAL);
             }
+            if !is_pending {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
-        Ok(())
+    }
+}
+
+/// The progress of `afield stop` for one job.
+struct JobEnding {
+    job: Arc<Job>,
+    /// When it got its present signal, or its node was last away.
+    began: Instant,
+    is_overdue: bool,
+    /// The deputies that have had that signal.
+    signalled: HashSet<Pid>,
+}
+
+impl JobEnding {
+    fn begin(deputy: &DeputyEntry) -> Self {
+        Self {
+            job: Arc::clone(&deputy.job_record),
+            began: Instant::now(),
+            is_overdue: false,
+            signalled: HashSet::new(),
+        }
+    }
+
+    /// Sends the signal that is due to a deputy with this job's pid. Returns whether to go on waiting for it.
+    fn advance(&mut self, deputy: &DeputyEntry, is_away: bool) -> bool {
+        if !Arc::ptr_eq(&self.job, &deputy.job_record) {
+            return false;
+        }
+        if is_away {
+            self.began = Instant::now();
+        }
+        if !self.is_overdue && self.began.elapsed() >= TERMINATION_TIME.get() {
+            (self.began, self.is_overdue) = (Instant::now(), true);
+            self.signalled.clear();
+        }
+
+        if !deputy.is_dead() && self.signalled.insert(deputy.pid) {
+            let sent = match self.is_overdue {
+                true => process::kill(deputy.pid, libc::SIGKILL),
+                false => terminate(deputy.pid),
+            };
+            log_failure(deputy.pid, sent);
+        }
+        !self.is_overdue || self.began.elapsed() < TERMINATION_TIME_MAX
     }
 }
 
 /// Uses a thread, since the node may not answer.
-fn terminate_orphans(session: Arc<Session>, project: OsString) {
+fn terminate_orphans(session: Arc<Session>, project: ProjectRoot) {
     let ask = move || {
         if let Err(error) = session.outages.terminate_orphans(&project) {
             tracing::warn!("ending orphans on {}: {error}", session.link.name());
@@ -109,6 +151,8 @@ fn log_failure(deputy: Pid, sent: io::Result<()>) {
 /// Any process of a contained job may be a daemon. A plain job's are those that have left its session or outlasted its first process.
 pub(crate) struct Shutdown {
     began: Instant,
+    /// The start of the daemons' time, which a reconnection postpones.
+    connected: Instant,
     /// The processes at that time. A plain job's later ones may be the work of a signal handler.
     earlier: HashSet<Pid>,
     awaited: HashSet<Pid>,
@@ -118,6 +162,7 @@ impl Shutdown {
     pub fn begin(deputies: &[Arc<DeputyEntry>]) -> Self {
         Self {
             began: Instant::now(),
+            connected: Instant::now(),
             earlier: deputies.iter().map(|deputy| deputy.pid).collect(),
             awaited: HashSet::new(),
         }
@@ -127,16 +172,15 @@ impl Shutdown {
     pub fn advance(&mut self, sessions: &[Arc<Session>]) -> bool {
         let mut deputies = Vec::new();
         for session in sessions.iter().filter(|it| !it.guests.is_over()) {
-            // Jobs that can continue without home do so if the link is down. A new connection would bring them their end.
-            let link = session.link.writer().status();
-            let is_down = link.is_some_and(|link| link.down.is_some() && !link.is_resting);
-            if session.outages.contact().is_lost() || is_down && session.outages.can_have_orphans() {
+            let own = session.guests.all_deputies();
+            let is_terminated = own.iter().any(|it| self.awaited.contains(&it.pid));
+            if !is_terminated && session.outages.leave_work_running() || !self.may_reach(session) {
                 session.guests.ending().end(&SessionError::Stopped);
             } else {
-                deputies.extend(session.guests.all_deputies().into_iter().map(|it| (session, it)));
+                deputies.extend(own.into_iter().map(|it| (session, it)));
             }
         }
-        if self.began.elapsed() < SETTLING_TIME {
+        if self.began.elapsed() < SETTLING_TIME.get() {
             return !deputies.is_empty();
         }
 
@@ -145,8 +189,22 @@ impl Shutdown {
                 self.awaited.insert(deputy.pid);
             }
         }
-        self.began.elapsed() < TERMINATION_TIME_MAX
+        self.connected.elapsed() < TERMINATION_TIME.get()
             && deputies.iter().any(|(_, it)| self.awaited.contains(&it.pid))
+    }
+
+    /// Returns whether a session is connected, or may still reconnect in time.
+    fn may_reach(&mut self, session: &Session) -> bool {
+        let link = session.link.writer().status().filter(|link| !link.is_resting);
+        let Some((down, needs_login)) = link.and_then(|link| Some((link.down?, link.needs_login))) else {
+            return !session.outages.contact().is_unreachable();
+        };
+
+        let time = RECONNECTION_TIME.get();
+        if self.began.elapsed() < time {
+            self.connected = Instant::now();
+        }
+        down < time && !needs_login
     }
 
     /// Terminates a process if that is due. Returns whether to wait for it.

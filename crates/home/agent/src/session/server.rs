@@ -303,7 +303,7 @@ impl Home for Server<'_> {
             );
             self.session.guests.notices().notice_once(user, text)?;
         }
-        Ok(())
+        self.session.warn_shells(&directories, is_complete)
     }
 
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {
@@ -346,6 +346,11 @@ impl Home for Server<'_> {
         Ok(())
     }
 
+    fn idle_jobs(&self, relays: Vec<Pid>) -> Result<(), SessionError> {
+        self.session.outages.set_idle_jobs(relays);
+        Ok(())
+    }
+
     fn opened_from_cache(&self, opens: CachedOpens) -> Result<(), SessionError> {
         self.session.outages.check_stale_reads(&opens)
     }
@@ -356,6 +361,10 @@ impl Home for Server<'_> {
 
     fn notice(&self, pid: Pid, text: String) -> Result<(), SessionError> {
         self.session.guests.notices().notice(pid, &text)
+    }
+
+    fn shares_volume(&self, pid: Pid, volume: Vec<u8>, mark: u64) -> Result<(), SessionError> {
+        self.session.outages.report_shared_volume(pid, &volume, mark)
     }
 
     fn ports(&self, pid: Pid, report: afield_link::ports::PortReport) -> Result<(), SessionError> {

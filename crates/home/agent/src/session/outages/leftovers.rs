@@ -3,7 +3,6 @@
 //! The writes and jobs of another machine with the same key are left alone, unless the user asks for them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +11,7 @@ use std::time::Duration;
 
 use afield_coordination::events::Kind;
 use afield_home_sys::thread::spawn;
+use afield_link::contain::ProjectRoot;
 use afield_link::origin;
 use afield_link::undelivered::{Action, Detached, LISTED_MAX, Leftovers};
 use afield_link::wire::presentable;
@@ -52,13 +52,13 @@ pub(crate) struct Fetcher {
     /// Whether the node itself is restricted. A view can also have the restrictions of other nodes.
     is_restricted: AtomicBool,
     /// The node's other sessions that have no contact, as last reported.
-    detached: Mutex<Vec<Detached>>,
+    pub(super) detached: Mutex<Vec<Detached>>,
     /// Whether a thread waits for its turn to fetch.
     is_queued: AtomicBool,
     /// Why the node still has writes for this machine. The next job says so.
     delay: Mutex<Option<String>>,
     /// The projects that the store lists for this session, each with its first job.
-    projects: Mutex<Vec<(Pid, OsString)>>,
+    projects: Mutex<Vec<(Pid, ProjectRoot)>>,
 }
 
 impl Outages {
@@ -112,22 +112,15 @@ impl Outages {
         self.fetch(request != Recovery::FetchOwn)
     }
 
-    /// Returns whether the session's jobs would continue after a restart of home.
-    pub(crate) fn can_have_orphans(&self) -> bool {
-        let resources = self.export.resources();
-        self.link.writer().status().is_some()
-            && (resources.network || !resources.writable_directories().is_empty())
-    }
-
     /// Lets `afield stop` find the node of a project's `job` after a restart.
-    pub(crate) fn note_project(&self, job: Pid, project: &OsStr) {
+    pub(crate) fn note_project(&self, job: Pid, project: &ProjectRoot) {
         if !self.can_have_orphans() {
             return;
         }
 
         let mut projects = self.fetcher.projects.lock();
         if projects.iter().all(|(_, other)| other != project) {
-            projects.push((job, project.to_owned()));
+            projects.push((job, project.clone()));
             self.record_projects(&projects);
         }
     }
@@ -139,7 +132,7 @@ impl Outages {
         }
     }
 
-    fn record_projects(&self, projects: &[(Pid, OsString)]) {
+    fn record_projects(&self, projects: &[(Pid, ProjectRoot)]) {
         if let Some(store) = self.fetcher.store.get()
             && let Err(error) = store.set_projects(self.link.name(), self.link.number(), projects)
         {
@@ -148,7 +141,7 @@ impl Outages {
     }
 
     /// Has the node terminate the jobs that earlier agents of this machine have left in `project`.
-    pub(crate) fn terminate_orphans(&self, project: &OsStr) -> Result<(), FetchError> {
+    pub(crate) fn terminate_orphans(&self, project: &ProjectRoot) -> Result<(), FetchError> {
         let mut actions = Vec::new();
         for session in self.fetcher.detached.lock().iter().filter(|it| is_own_orphan(it)) {
             let jobs = session.jobs_of(project);
@@ -243,6 +236,7 @@ impl Outages {
         for session in &mut all.sessions {
             session.jobs.truncate(LISTED_MAX);
             session.projects.truncate(LISTED_MAX);
+            session.identities.truncate(LISTED_MAX);
         }
         Ok(all)
     }
