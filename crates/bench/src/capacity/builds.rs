@@ -1,7 +1,7 @@
 //! Runs the builds of `afield bench capacity`, and divides their CPU time among guests, node and home.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
@@ -57,8 +57,7 @@ impl Setup<'_> {
         let mut connect = self
             .testbed
             .afield(&["run", "--on", &node.name, self.tree.build_tool()])?;
-        let is_go = matches!(self.tree, Tree::Go { .. });
-        connect.arg(if is_go { "version" } else { "--version" });
+        connect.arg(self.idle_argument());
         run(connect.current_dir("/"), None)?;
 
         // The sandbox's init is the only process that has a user namespace of its own.
@@ -121,9 +120,10 @@ impl Setup<'_> {
         Ok(figures)
     }
 
-    /// Returns the directory for the build's outputs in a run that has a volume.
-    fn volume(&self) -> Option<PathBuf> {
+    /// Returns the directory for the build's outputs, if such a run has a volume.
+    fn volume(&self, how: Run) -> Option<PathBuf> {
         match self.tree {
+            _ if !matches!(how, Run::Volume | Run::Contain) => None,
             Tree::Cargo { build, .. } | Tree::Go { build } | Tree::CMake { build, .. } => Some(build.clone()),
             Tree::Generated(project, _) => Some(project.directory().join("objects")),
             Tree::Tests(_) => None,
@@ -183,26 +183,41 @@ impl Setup<'_> {
         })
     }
 
+    /// Returns an argument with which the build tool does nothing.
+    fn idle_argument(&self) -> &'static str {
+        match self.tree {
+            Tree::Go { .. } => "version",
+            _ => "--version",
+        }
+    }
+
     fn timeline(&self) -> PathBuf {
         self.testbed.cluster.directory().join("home/timeline.json")
+    }
+
+    /// Returns the command that runs the build tool, without its arguments.
+    fn command(&self, how: Run) -> Result<Command, Failure> {
+        let mut command = (self.testbed).afield(&["run", "--quiet", "--on", &self.testbed.nodes[0].name])?;
+        match how {
+            Run::Spread => command
+                .args(["--spread", "--timeline"])
+                .arg(self.timeline())
+                .env("AFIELD_GO", self.workload.programs().join(",")),
+            Run::Contain => command.arg("--contain"),
+            _ => command.arg("--stay"),
+        };
+        if let Some(volume) = &self.volume(how) {
+            command.arg("--node-volume").arg(volume).env("GOTMPDIR", volume);
+            command.env("OBJECT_PREFIX", "objects/");
+        }
+        command.args(["--", self.tree.build_tool()]);
+        Ok(command)
     }
 
     /// Runs one clean build under afield. Only a spread build counts its `programs` by itself.
     fn build(&self, how: Run, programs: usize) -> Result<Build, Failure> {
         let (testbed, names) = (self.testbed, self.workload.programs());
-        let mut command = testbed.afield(&["run", "--quiet", "--on", &testbed.nodes[0].name])?;
-        match how {
-            Run::Spread => command
-                .args(["--spread", "--timeline"])
-                .arg(self.timeline())
-                .env("AFIELD_GO", names.join(",")),
-            Run::Contain => command.arg("--contain"),
-            _ => command.arg("--stay"),
-        };
-        if let Some(volume) = &self
-            .volume()
-            .filter(|_| matches!(how, Run::Volume | Run::Contain))
-        {
+        if let Some(volume) = &self.volume(how) {
             let mut clean = testbed.afield(&["run", "--on", &testbed.nodes[0].name, "--node-volume"])?;
             clean
                 .arg(volume)
@@ -210,13 +225,19 @@ impl Setup<'_> {
                 .arg(volume)
                 .args(["-mindepth", "1", "-delete"]);
             run(clean.current_dir("/"), None)?;
-            command.arg("--node-volume").arg(volume).env("GOTMPDIR", volume);
-            command.env("OBJECT_PREFIX", "objects/");
         }
-        self.prepare(command.args(["--", self.tree.build_tool()]), "", self.jobs())?;
+        let (mut command, mut empty_job) = (self.command(how)?, self.command(how)?);
+        self.prepare(&mut command, "", self.jobs())?;
+        let directory = command.get_current_dir().unwrap_or(Path::new("/"));
+        empty_job.arg(self.idle_argument()).current_dir(directory);
 
-        let ((seconds, parts), usage) =
+        // The first job also pays for the changes that the cleaning has made.
+        run(&mut empty_job, None)?;
+        let (_, start) = serial::measure(testbed, || run(&mut empty_job, None))?;
+        let ((seconds, mut parts), usage) =
             testbed.account(|| serial::measure(testbed, || run(&mut command, None)))?;
+        serial::deduct(&mut parts, &start);
+
         let placements = match how {
             Run::Spread => Placements::read(&self.timeline(), &names)?,
             _ => all_on_node(programs),
@@ -229,12 +250,21 @@ impl Setup<'_> {
         })
     }
 
-    /// Repeats `build`, and returns the run with the median overhead.
+    /// Repeats `build`, and returns the run with the median overhead. Each serial part has its own median.
     fn median(&self, how: Run, build: impl Fn() -> Result<Build, Failure>) -> Result<Figure, Failure> {
         let mut figures = repeat(self.options.runs, || self.figure(how, build()?))?;
         let overhead = |figure: &Figure| figure.home_ms + figure.node_ms.unwrap_or(0.0);
         figures.sort_by(|one, other| overhead(one).total_cmp(&overhead(other)));
-        Ok(figures.swap_remove(figures.len() / 2))
+        let parts = serial::medians(&Vec::from_iter(figures.iter().map(|it| &it.serial_parts[..])));
+        let figure = figures.swap_remove(figures.len() / 2);
+
+        let fills = |busiest: &Part| figure.guests_ms / busiest.ms;
+        Ok(Figure {
+            projected_fills: parts.first().map(fills),
+            projected_node_fills: parts.iter().find(|part| part.side == Side::Node).map(fills),
+            serial_parts: parts,
+            ..figure
+        })
     }
 
     fn figure(&self, how: Run, mut build: Build) -> Result<Figure, Failure> {
@@ -253,7 +283,6 @@ impl Setup<'_> {
             .parts
             .retain(|part| how != Run::Spread || !JOB_LOCKS.contains(&&*part.name));
         build.parts.iter_mut().for_each(|part| part.ms /= programs);
-        let fills = |busiest: &Part| ms(guests) / busiest.ms;
         Ok(Figure {
             tool: self.workload.tool,
             run: how,
@@ -266,8 +295,8 @@ impl Setup<'_> {
             node_ms: usage.node_overhead.map(ms),
             home_ms: ms(home - placements.tool_cpu),
             tool_ms: (how == Run::Spread).then(|| ms(placements.tool_cpu)),
-            projected_fills: build.parts.first().map(fills),
-            projected_node_fills: build.parts.iter().find(|part| part.side == Side::Node).map(fills),
+            projected_fills: None,
+            projected_node_fills: None,
             projected_feeds: guests / home,
             serial_parts: build.parts,
             seconds: build.seconds,

@@ -21,7 +21,7 @@
 //! | `node`, `share` | CPU time of afield's processes on the node, and its ratio to `guests`. |
 //! | `extra` | How much `guests`, `node` and `tool` together exceed `native`. Unlike `share`, this includes what the guests themselves pay. |
 //! | `home`, `tool` | CPU time at home of afield, and of the build tool. For distcc and icecream, `home` is all of it. |
-//! | `serial` | The busiest parts that cannot run in parallel: threads of the daemons and of the job's first process, and locks. The pools `files` and `notify` count with a sixteenth of their time, as on a large node, and their locks as further parts. The locks of `notify` belong to one job, so they count only for `on`. Home's four `link` threads count with their mean; what they do one at a time is in the locks `reading the link`, `ordered frames` and `writing the link`. Time for which a lock's holder sleeps is not counted, beyond 20 µs. |
+//! | `serial` | The busiest parts that cannot run in parallel: threads of the daemons and of the job's first process, and locks. Each has its median time, less that in a job that does nothing. The pools `files`, `notify` and `member stops` count with a sixteenth of their time, as on a large node, and their locks as further parts. The locks of `notify` belong to one job, so they count only for `on`. Home's four `link` threads count with their mean; what they do one at a time is in the locks `reading the link`, `ordered frames` and `writing the link`. Time for which a lock's holder sleeps is not counted, beyond 20 µs. |
 //! | `fills` | `guests` divided by the busiest serial part. |
 //! | `alone` | The same without home's parts. |
 //! | `feeds` | `guests` divided by `home` and `tool`. |

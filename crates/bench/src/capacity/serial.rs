@@ -1,9 +1,10 @@
 //! Measures the parts of afield that cannot run in parallel: each thread, and each lock that reports its time.
 //!
 //! Threads of one process that are named `NAME`, `NAME 1`, `NAME 2` and so on take work from one queue, so they
-//! count as one part with their mean time. Threads with equal names serve different jobs, so the busiest counts.
+//! count as one part with their mean time. Threads with equal names serve different jobs, so the busiest counts,
+//! unless they are one of the [`POOLS`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::time::Duration;
 
@@ -11,14 +12,14 @@ use afield_linux::{Pid, proc};
 use afield_sync::mpsc::{self, RecvTimeoutError};
 use serde::Serialize;
 
+use crate::figure::median;
 use crate::testbed::Testbed;
 
 /// A thread that ends takes its counter with it, so up to this much of its life is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(40);
 
 /// The node's threads that multiply on a large or busy machine, and their number there. Their locks are separate parts.
-const POOLS: [&str; 2] = ["files", "notify"];
-const POOL_THREADS: usize = 16;
+const POOLS: [(&str, usize); 3] = [("files", 16), ("notify", 16), ("member stops", 16)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -61,8 +62,8 @@ struct Thread {
 /// Threads by their id.
 type Threads = HashMap<Pid, Thread>;
 
-/// Calls `work`, which runs one job, and returns its result with the parts that were busy meanwhile, busiest
-/// first. These are in the daemons that were already running, and in the job's first process.
+/// Calls `work`, which runs one job, and returns its result with the parts that were busy meanwhile.
+/// These are in the daemons that were already running, and in the job's first process.
 pub fn measure<T>(testbed: &Testbed, work: impl FnOnce() -> io::Result<T>) -> io::Result<(T, Vec<Part>)> {
     let mut daemons = Vec::from_iter(testbed.home.processes().map(|pid| (Side::Home, pid)));
     let on_nodes = testbed.nodes.iter().flat_map(|node| node.processes());
@@ -103,9 +104,38 @@ pub fn measure<T>(testbed: &Testbed, work: impl FnOnce() -> io::Result<T>) -> io
         ms: total_ns.saturating_sub(locks_before.get(&lock).copied().unwrap_or(0)) as f64 / 1e6,
         name: lock.1,
     }));
-    parts.retain(|part| part.ms > 0.0);
-    parts.sort_by(|one, other| other.ms.total_cmp(&one.ms));
     Ok((result, parts))
+}
+
+/// Returns the time of the busiest of `parts` that is like `wanted`. Several processes can have such a part.
+fn time_in(parts: &[Part], wanted: &Part) -> f64 {
+    let is_alike = |part: &&Part| (part.side, &part.name) == (wanted.side, &wanted.name);
+    parts
+        .iter()
+        .filter(is_alike)
+        .map(|part| part.ms)
+        .fold(0.0, f64::max)
+}
+
+/// Deducts the times of a job that does nothing. A large build pays those only once too.
+pub fn deduct(parts: &mut [Part], empty_job: &[Part]) {
+    for part in parts {
+        part.ms -= time_in(empty_job, part);
+    }
+}
+
+/// Returns each part that is busy with its median time in `runs`, busiest first. The busiest part of a single run is often
+/// just the one that the host has disturbed most.
+pub fn medians(runs: &[&[Part]]) -> Vec<Part> {
+    let mut parts = Vec::from_iter(runs.iter().copied().flatten().map(|part| Part {
+        ms: median(runs.iter().map(|run| time_in(run, part)).collect()),
+        ..part.clone()
+    }));
+    parts.sort_by(|one, other| other.ms.total_cmp(&one.ms));
+
+    let mut seen = HashSet::new();
+    parts.retain(|part| part.ms > 0.0 && seen.insert((part.side, part.name.clone())));
+    parts
 }
 
 fn read_locks(testbed: &Testbed) -> io::Result<HashMap<(Side, String), u64>> {
@@ -136,6 +166,11 @@ fn read_threads(side: Side, process: Pid, threads: &mut Threads) {
     threads.extend(proc::threads(process).into_iter().flatten().filter_map(read));
 }
 
+fn pool_size(side: Side, name: &str) -> Option<usize> {
+    let pool = POOLS.iter().find(|(pool, _)| side == Side::Node && *pool == name);
+    pool.map(|(_, size)| *size)
+}
+
 fn group(threads: impl Iterator<Item = Thread>) -> Vec<Part> {
     let mut groups = BTreeMap::<_, BTreeMap<String, u64>>::new();
     for thread in threads {
@@ -143,18 +178,19 @@ fn group(threads: impl Iterator<Item = Thread>) -> Vec<Part> {
             Some((stem, number)) if number.parse::<u32>().is_ok() => stem,
             _ => &thread.name,
         };
+        let is_pool = pool_size(thread.side, stem).is_some();
         let members = groups
             .entry((thread.side, thread.process, stem.to_owned()))
             .or_default();
-        let busiest = members.entry(thread.name).or_default();
-        *busiest = thread.cpu_ns.max(*busiest);
+        let cpu_ns = members.entry(thread.name).or_default();
+        *cpu_ns = match is_pool {
+            true => thread.cpu_ns + *cpu_ns,
+            false => thread.cpu_ns.max(*cpu_ns),
+        };
     }
 
     let part = |((side, _, name), members): ((_, _, String), BTreeMap<String, u64>)| {
-        let threads = match side == Side::Node && POOLS.contains(&&*name) {
-            true => POOL_THREADS,
-            false => members.len(),
-        };
+        let threads = pool_size(side, &name).unwrap_or(members.len());
         let ms = members.values().sum::<u64>() as f64 / 1e6 / threads as f64;
         Part {
             side,
@@ -175,6 +211,8 @@ mod tests {
         let threads = [
             ("files", 9),
             ("files 1", 3),
+            ("member stops", 5),
+            ("member stops", 3),
             ("start", 2),
             ("start", 5),
             ("file watch", 1),
@@ -188,7 +226,33 @@ mod tests {
         let shown: Vec<_> = parts.iter().map(Part::to_string).collect();
         assert_eq!(
             shown,
-            ["file watch 1.00", "files (each of 16) 0.75", "start 5.00"]
+            [
+                "file watch 1.00",
+                "files (each of 16) 0.75",
+                "member stops (each of 16) 0.50",
+                "start 5.00"
+            ]
         );
+    }
+
+    #[test]
+    fn neither_a_jobs_start_nor_one_disturbed_run_decides() {
+        let run = |times: [f64; 3]| {
+            let part = |(name, ms): (&str, f64)| Part {
+                side: Side::Node,
+                name: name.to_owned(),
+                threads: 1,
+                ms,
+            };
+            Vec::from_iter(["start", "link", "tracer"].into_iter().zip(times).map(part))
+        };
+        let mut runs = [[9.0, 2.0, 4.0], [9.0, 30.0, 5.0], [8.0, 3.0, 6.0]].map(run);
+        for parts in &mut runs {
+            deduct(parts, &run([9.0, 1.0, 1.0]));
+        }
+
+        let parts = medians(&runs.each_ref().map(Vec::as_slice));
+        let shown: Vec<_> = parts.iter().map(Part::to_string).collect();
+        assert_eq!(shown, ["tracer 4.00", "link 2.00"]);
     }
 }

@@ -2,12 +2,11 @@
 //! together get no more done than one CPU does under it.
 //!
 //! Nothing is counted unless the variable [`VARIABLE`] names a directory. There, each lock has a file with its
-//! name, which holds the total in nanoseconds as a little-endian `u64`.
+//! name, which grows by a byte for each [step](STEP_NS). A node's sessions are separate processes, and all append to that file.
 
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// The environment variable that enables counting.
 pub const VARIABLE: &str = "AFIELD_LOCK_TIMES";
 
-/// The file is updated whenever the total passes a multiple of this.
+/// The time for which a byte in the file stands.
 const STEP_NS: u64 = 250_000;
 
 /// Reading the CPU clock takes longer than many locks are held. Periods below this are therefore measured in elapsed
@@ -46,7 +45,7 @@ impl LockTime {
     pub fn held(&self) -> Option<Held<'_>> {
         let file = self.file.get_or_init(|| {
             let path = Path::new(&std::env::var_os(VARIABLE)?).join(self.name);
-            File::create(&path)
+            open(&path)
                 .inspect_err(|error| tracing::warn!("cannot create {}: {error}", path.display()))
                 .ok()
         });
@@ -57,6 +56,10 @@ impl LockTime {
             since: Instant::now(),
         })
     }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).open(path)
 }
 
 /// A period for which a lock is held.
@@ -77,9 +80,9 @@ impl Drop for Held<'_> {
         }
 
         let before = self.total_ns.fetch_add(held_ns, Ordering::Relaxed);
-        let total = before + held_ns;
-        if total / STEP_NS > before / STEP_NS
-            && let Err(error) = self.file.write_all_at(&total.to_le_bytes(), 0)
+        let steps = (before + held_ns) / STEP_NS - before / STEP_NS;
+        if steps > 0
+            && let Err(error) = self.file.write_all(&vec![0; steps as usize])
         {
             tracing::debug!("cannot record a lock's time: {error}");
         }
@@ -107,8 +110,7 @@ fn thread_cpu_ns() -> u64 {
 pub fn read(directory: &Path) -> io::Result<Vec<(String, u64)>> {
     let total = |entry: io::Result<fs::DirEntry>| {
         let entry = entry?;
-        // The file is empty until the first step.
-        let total_ns = fs::read(entry.path())?.try_into().map_or(0, u64::from_le_bytes);
+        let total_ns = entry.metadata()?.len() * STEP_NS;
         Ok((entry.file_name().to_string_lossy().into_owned(), total_ns))
     };
     fs::read_dir(directory)?.map(total).collect()
@@ -118,16 +120,34 @@ pub fn read(directory: &Path) -> io::Result<Vec<(String, u64)>> {
 mod tests {
     use super::*;
 
+    fn lock_in(directory: &Path) -> LockTime {
+        let lock = LockTime::new("table");
+        lock.file.get_or_init(|| open(&directory.join("table")).ok());
+        lock
+    }
+
+    fn compute() {
+        let start = thread_cpu_ns();
+        while thread_cpu_ns() - start < STEP_NS {}
+    }
+
+    #[test]
+    fn the_times_of_several_processes_add_up() {
+        let directory = tempfile::tempdir().unwrap();
+        for count in 1..=4 {
+            let lock = lock_in(directory.path());
+            let held = lock.held();
+            compute();
+            compute();
+            drop(held);
+            assert!(read(directory.path()).unwrap()[0].1 >= count * STEP_NS);
+        }
+    }
+
     #[test]
     fn only_the_time_under_the_lock_is_recorded() {
         let directory = tempfile::tempdir().unwrap();
-        let lock = LockTime::new("table");
-        lock.file
-            .get_or_init(|| File::create(directory.path().join("table")).ok());
-        let compute = || {
-            let start = thread_cpu_ns();
-            while thread_cpu_ns() - start < STEP_NS {}
-        };
+        let lock = lock_in(directory.path());
 
         compute();
         assert_eq!(read(directory.path()).unwrap(), [("table".to_owned(), 0)]);
