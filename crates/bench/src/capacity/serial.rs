@@ -19,7 +19,7 @@ use crate::testbed::Testbed;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(40);
 
 /// The node's threads that multiply on a large or busy machine, and their number there. Their locks are separate parts.
-const POOLS: [(&str, usize); 3] = [("files", 16), ("notify", 16), ("member stops", 16)];
+const POOLS: [(&str, usize); 3] = [("files", 32), ("notify", 16), ("member stops", 16)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn numbered_threads_share_their_work_and_namesakes_do_not() {
         let threads = [
-            ("files", 9),
+            ("files", 21),
             ("files 1", 3),
             ("member stops", 5),
             ("member stops", 3),
@@ -228,7 +228,7 @@ mod tests {
             shown,
             [
                 "file watch 1.00",
-                "files (each of 16) 0.75",
+                "files (each of 32) 0.75",
                 "member stops (each of 16) 0.50",
                 "start 5.00"
             ]

@@ -9,6 +9,10 @@ use afield_linux::Pid;
 pub trait TracerQueue: Debug + Send + Sync {
     /// Queues a command. Commands are executed in order.
     fn order(&self, command: TracerCommand);
+
+    /// Like [`TracerCommand::Correct`]. If the thread has no tracer, the caller stops it, which saves a handover. That blocks until the
+    /// thread's call has ended, for which it may make further FUSE requests.
+    fn correct_here(&self, tid: Pid, correction: Correction, reply: Vec<u8>);
 }
 
 /// A command from the FUSE server or the proxies to the thread that traces guests. Thread IDs are in the pid namespace of

@@ -1,8 +1,8 @@
 //! The threads that read the kernel's FUSE requests.
 //!
-//! In a build, nearly all requests open or close a cached file, or follow `/proc/self`. Any number of threads answer
-//! those at once. The others are served [in the kernel's order](afield_fuse_device::turns), one at a time in each
-//! [lane](super::lanes).
+//! In a build, nearly all requests open or close a cached file, follow `/proc/self`, or ask for attributes that the kernel may
+//! not cache. Any number of threads answer those at once. The others are served
+//! [in the kernel's order](afield_fuse_device::turns), one at a time in each [lane](super::lanes).
 //!
 //! The kernel could open files without any request, but only for a whole connection. The server can then
 //! neither refuse an `open` nor keep a removed file readable. A second connection for `/usr` would have its
@@ -15,11 +15,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use afield_context::threads;
+use afield_context::tracer::{Correction, TracerCommand};
 use afield_file_client::request::{Request, error_reply, header_of};
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::turns::{Ticket, Turns};
 use afield_fuse_device::{REQUEST_BYTES, RESERVED_BITS};
-use afield_linux::{Errno, Limit};
+use afield_guests::GuestThread;
+use afield_linux::{Errno, Limit, Pid};
 use afield_proxies::Outcome;
 use afield_sync::{Mutex, rank};
 use rustix::io::Result;
@@ -31,7 +33,9 @@ use crate::{FuseServer, home, mount_points, proc};
 
 /// A compiler causes a twentieth of its own CPU time here. The rest is a reserve for bursts.
 const CPUS_PER_READER: usize = 4;
-const READERS: std::ops::RangeInclusive<usize> = 2..=16;
+const READERS: std::ops::RangeInclusive<usize> = 2..=32;
+/// The number of further readers in a session whose readers wait for guests to [stop](answer_foreign).
+const STOPPING_READERS: usize = 2;
 
 /// A reader that finds this many requests in a row wakes another. Waking one for each would cost more than it saves.
 const BACKLOG: usize = 4;
@@ -79,7 +83,7 @@ pub(super) fn count() -> usize {
 
 /// Starts the threads, which run until the file system is unmounted.
 pub(super) fn start(server: &Arc<FuseServer>) -> io::Result<()> {
-    let count = count();
+    let count = count() + STOPPING_READERS * usize::from(home::corrects_owners(server));
     server.readers.inspectors.store(count - 1, Ordering::Release);
 
     for index in 1..=count {
@@ -180,6 +184,25 @@ fn inspect<T>(server: &FuseServer, connection: usize, inspection: impl FnOnce() 
     result
 }
 
+/// Sends the `reply` about another user's file. The caller of a `stat` is stopped to correct the owners, by this thread if it may wait.
+fn answer_foreign(server: &FuseServer, request: &Request<'_>, reply: Vec<u8>, is_reader: bool) -> Result<()> {
+    let caller = Some(request.header.pid).filter(|inner| *inner != Pid::NONE && home::is_stat(request));
+    let correction = Correction::Owners;
+    match caller.and_then(|inner| server.context.guests.find_inner(inner)) {
+        None => server.reply(&reply),
+        Some(GuestThread { tid, .. }) if is_reader && server.readers.begin_inspection() => {
+            let correct = || server.queues.tracer.correct_here(tid, correction, reply);
+            inspect(server, connection_of(request.header.unique), correct)?;
+        }
+        Some(GuestThread { tid, .. }) => server.order(TracerCommand::Correct {
+            tid,
+            correction,
+            reply,
+        }),
+    }
+    Ok(())
+}
+
 fn serve_request(
     server: &Arc<FuseServer>,
     request: Request<'_>,
@@ -190,7 +213,12 @@ fn serve_request(
     server.expiry.note(&server.context.guests, &request);
     server.programs.note_request(server, &request);
     let is_plain = !mount_points::wants(&server.tree.mounts, &request);
-    let ticket = match is_plain && header.inode & RESERVED_BITS == 0 {
+    let is_homes = is_plain && header.inode & RESERVED_BITS == 0;
+    if is_homes && let Some(reply) = home::describe_foreign(server, &request) {
+        drop(ticket);
+        return answer_foreign(server, &request, reply, is_reader);
+    }
+    let ticket = match is_homes {
         true => home::answer_locally(server, &request, ticket),
         false => Some(ticket),
     };

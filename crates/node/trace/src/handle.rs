@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use afield_context::Context;
-use afield_context::tracer::{TracerCommand, TracerQueue};
+use afield_context::tracer::{Correction, TracerCommand, TracerQueue};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_sync::Mutex;
@@ -40,7 +40,7 @@ pub struct Handle {
     pub(super) starting: Mutex<HashMap<Pid, StartWaiter>>,
     /// The number of [`Order::Hold`] commands that the tracer has yet to execute.
     pub(super) holds_queued: AtomicUsize,
-    members: Arc<MemberStops>,
+    pub(super) members: Arc<MemberStops>,
 }
 
 impl Handle {
@@ -113,6 +113,17 @@ impl TracerQueue for Handle {
                 self.context.kernel.send_reply(&reply)
             }
             command => self.send(command.into()),
+        }
+    }
+
+    fn correct_here(&self, tid: Pid, correction: Correction, reply: Vec<u8>) {
+        match self.context.guests.member(tid) {
+            Some(_) => self.members.correct_here(tid, correction, reply),
+            None => self.order(TracerCommand::Correct {
+                tid,
+                correction,
+                reply,
+            }),
         }
     }
 }

@@ -6,13 +6,18 @@
 //!
 //! Attaching blocks while the process is in `execve`, which may be waiting for that very reply. So each thread has its own worker, and a
 //! watchdog sends the replies of blocked workers. Such a process then stops just after its `execve`.
+//!
+//! Without subordinate IDs, a compiler stops for each system header. So a FUSE reader that may block acts as the worker itself, the
+//! stops of different threads share no lock, and they wake neither the watchdog nor the tracer one by one.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use afield_context::tracer::Correction;
 use afield_context::{Context, threads};
 use afield_guests::GuestThread;
 use afield_guests::sys::process;
@@ -25,9 +30,11 @@ use crate::orders::answer_call;
 use crate::result_fixup::Fixup;
 use crate::{Order, log_failure, restarts};
 
-const WATCHDOG_INTERVAL: Duration = Duration::from_millis(2);
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of workers that wait for work.
 const IDLE_MAX: usize = 16;
+/// The number of tables of stops. Each is locked while one of its threads is detached from.
+const SHARDS: usize = 64;
 
 /// Lets the thread's call proceed. The argument tells whether the thread will stop at its end.
 type Release = Box<dyn FnOnce(&Context, bool) + Send>;
@@ -35,21 +42,24 @@ type Release = Box<dyn FnOnce(&Context, bool) + Send>;
 pub(crate) struct MemberStops {
     context: Arc<Context>,
     tree: Arc<Tree>,
-    state: Mutex<State>,
+    shards: [Mutex<HashMap<Pid, Stop>>; SHARDS],
+    workers: Mutex<Workers>,
     has_work: Condvar,
-    has_attaching: Condvar,
+    /// Whether the watchdog is awake. Set only under `workers`.
+    is_watched: AtomicBool,
+    watched: Condvar,
+    /// Changed only under `workers`.
+    is_invalidating: AtomicBool,
     invalidated: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    stops: HashMap<Pid, Stop>,
+struct Workers {
     /// The threads that await a worker.
     queue: VecDeque<Pid>,
     /// The number of workers that have no thread, and for which none is queued.
     idle: usize,
     has_watchdog: bool,
-    is_invalidating: bool,
 }
 
 #[derive(Default)]
@@ -58,6 +68,10 @@ struct Stop {
     /// Empty once the thread may proceed.
     releases: Vec<Release>,
     worker: Option<Pid>,
+}
+
+fn sending(reply: Vec<u8>) -> Release {
+    Box::new(move |context, _| context.kernel.send_reply(&reply))
 }
 
 impl std::fmt::Debug for MemberStops {
@@ -71,9 +85,12 @@ impl MemberStops {
         Arc::new(Self {
             context: Arc::clone(context),
             tree,
-            state: Mutex::default(),
+            shards: std::array::from_fn(|_| Mutex::default()),
+            workers: Mutex::default(),
             has_work: Condvar::new(),
-            has_attaching: Condvar::new(),
+            is_watched: AtomicBool::new(false),
+            watched: Condvar::new(),
+            is_invalidating: AtomicBool::new(false),
             invalidated: Condvar::new(),
         })
     }
@@ -81,12 +98,11 @@ impl MemberStops {
     /// Executes a command if it concerns a member. Returns those that the tracer must get.
     pub fn take(self: &Arc<Self>, order: Order) -> Option<Order> {
         let is_member = |tid| self.context.guests.member(tid).is_some();
-        let sending =
-            |reply: Vec<u8>| -> Release { Box::new(move |context, _| context.kernel.send_reply(&reply)) };
 
         match order {
             Order::BeginInvalidation | Order::EndInvalidation if self.context.guests.are_contained() => {
-                self.state.lock().is_invalidating = matches!(order, Order::BeginInvalidation);
+                let (_workers, begins) = (self.workers.lock(), matches!(order, Order::BeginInvalidation));
+                self.is_invalidating.store(begins, Ordering::SeqCst);
                 self.invalidated.notify_all();
                 return Some(order);
             }
@@ -133,59 +149,100 @@ impl MemberStops {
         None
     }
 
+    /// Like [`Order::Correct`], but the calling thread is the worker.
+    pub fn correct_here(self: &Arc<Self>, tid: Pid, correction: Correction, reply: Vec<u8>) {
+        if self.add(tid, |fixup| fixup.correction = Some(correction), sending(reply)) {
+            match self.wake_watchdog() {
+                Ok(()) => self.attend(tid),
+                Err(error) => self.give_up(tid, &error),
+            }
+        }
+    }
+
+    /// Returns whether a member has stopped in the last few milliseconds.
+    pub fn are_active(&self) -> bool {
+        self.is_watched.load(Ordering::SeqCst)
+    }
+
     fn stop(self: &Arc<Self>, tid: Pid, plan: impl FnOnce(&mut Fixup), release: Release) {
-        let mut state = self.state.lock();
-        let entry = state.stops.entry(tid);
+        if self.add(tid, plan, release)
+            && let Err(error) = self.wake_watchdog().and_then(|()| self.assign(tid))
+        {
+            self.give_up(tid, &error);
+        }
+    }
+
+    fn shard(&self, tid: Pid) -> MutexGuard<'_, HashMap<Pid, Stop>> {
+        self.shards[tid.get() as usize % SHARDS].lock()
+    }
+
+    /// Records what is to be done at a thread's stop. Returns true if the thread needs a worker.
+    fn add(&self, tid: Pid, plan: impl FnOnce(&mut Fixup), release: Release) -> bool {
+        let mut stops = self.shard(tid);
+        let entry = stops.entry(tid);
         let is_new = matches!(entry, Entry::Vacant(_));
         let stop = entry.or_default();
         plan(&mut stop.fixup);
 
         // One call can make several requests.
         if !is_new && stop.releases.is_empty() {
-            drop(state);
-            return release(&self.context, true);
+            drop(stops);
+            release(&self.context, true);
+        } else {
+            stop.releases.push(release);
         }
-        stop.releases.push(release);
-
-        if is_new && let Err(error) = self.assign(state, tid) {
-            tracing::warn!("killing thread {tid}, for which no worker can be started: {error}");
-            log_failure(tid, "killing", afield_linux::process::kill(tid, libc::SIGKILL));
-            self.release(tid, false);
-        }
+        is_new
     }
 
-    fn assign(self: &Arc<Self>, mut state: MutexGuard<'_, State>, tid: Pid) -> io::Result<()> {
-        let start = |name, body: fn(&Self)| {
-            let stops = Arc::clone(self);
-            threads::start(name, move || body(&stops))
-        };
-        if !state.has_watchdog {
-            start("member watchdog", Self::watch)?;
-            state.has_watchdog = true;
-        }
-        match state.idle.checked_sub(1) {
-            Some(idle) => state.idle = idle,
-            None => start("member stops", Self::work)?,
+    fn give_up(&self, tid: Pid, error: &io::Error) {
+        tracing::warn!("killing thread {tid}, for which no worker can be started: {error}");
+        log_failure(tid, "killing", afield_linux::process::kill(tid, libc::SIGKILL));
+        self.release(tid, false);
+    }
+
+    fn start(self: &Arc<Self>, name: &str, body: fn(&Self)) -> io::Result<()> {
+        let stops = Arc::clone(self);
+        threads::start(name, move || body(&stops))
+    }
+
+    fn assign(self: &Arc<Self>, tid: Pid) -> io::Result<()> {
+        let mut workers = self.workers.lock();
+        match workers.idle.checked_sub(1) {
+            Some(idle) => workers.idle = idle,
+            None => self.start("member stops", Self::work)?,
         }
 
-        state.queue.push_back(tid);
-        drop(state);
+        workers.queue.push_back(tid);
+        drop(workers);
         self.has_work.notify_one();
-        self.has_attaching.notify_one();
         Ok(())
     }
 
-    fn wait(&self, condition: &Condvar, waits: impl FnMut(&mut State) -> bool) -> MutexGuard<'_, State> {
-        condition.wait_while(self.state.lock(), waits)
+    /// Makes sure that the watchdog will see the stops that have been added so far.
+    fn wake_watchdog(self: &Arc<Self>) -> io::Result<()> {
+        if self.are_active() {
+            return Ok(());
+        }
+
+        let mut workers = self.workers.lock();
+        if !workers.has_watchdog {
+            self.start("member watchdog", Self::watch)?;
+            workers.has_watchdog = true;
+        }
+        self.is_watched.store(true, Ordering::SeqCst);
+        drop(workers);
+        self.watched.notify_one();
+        Ok(())
+    }
+
+    fn wait(&self, condition: &Condvar, waits: impl FnMut(&mut Workers) -> bool) -> MutexGuard<'_, Workers> {
+        condition.wait_while(self.workers.lock(), waits)
     }
 
     fn release(&self, tid: Pid, stops: bool) {
-        let releases = match (self.state.lock(), stops) {
-            (mut state, true) => state
-                .stops
-                .get_mut(&tid)
-                .map(|stop| std::mem::take(&mut stop.releases)),
-            (mut state, false) => state.stops.remove(&tid).map(|stop| stop.releases),
+        let releases = match (self.shard(tid), stops) {
+            (mut shard, true) => shard.get_mut(&tid).map(|stop| std::mem::take(&mut stop.releases)),
+            (mut shard, false) => shard.remove(&tid).map(|stop| stop.releases),
         };
         releases
             .into_iter()
@@ -194,23 +251,21 @@ impl MemberStops {
     }
 
     fn watch(&self) {
+        let mut is_needed = false;
         loop {
-            drop(self.wait(&self.has_attaching, |state| {
-                state.stops.values().all(|stop| stop.releases.is_empty())
-            }));
+            drop(self.wait(&self.watched, |_| !is_needed && !self.are_active()));
             std::thread::sleep(WATCHDOG_INTERVAL);
+            self.is_watched.store(false, Ordering::SeqCst);
 
-            // With the lock held, a worker that sleeps is either attaching or has done so.
+            is_needed = false;
             let mut releases = Vec::new();
-            for stop in self
-                .state
-                .lock()
-                .stops
-                .values_mut()
-                .filter(|stop| !stop.releases.is_empty())
-            {
-                if stop.worker.and_then(process::state) == Some(b'S') {
-                    releases.append(&mut stop.releases);
+            for shard in &self.shards {
+                // With the lock held, a worker that sleeps is either attaching or has done so.
+                for stop in shard.lock().values_mut().filter(|stop| !stop.releases.is_empty()) {
+                    match stop.worker.and_then(process::state) {
+                        Some(b'S') => releases.append(&mut stop.releases),
+                        _ => is_needed = true,
+                    }
                 }
             }
             releases
@@ -221,75 +276,77 @@ impl MemberStops {
 
     fn work(&self) {
         loop {
-            let mut state = self.wait(&self.has_work, |state| state.queue.is_empty());
-            let Some(tid) = state.queue.pop_front() else {
+            let mut workers = self.wait(&self.has_work, |workers| workers.queue.is_empty());
+            let Some(tid) = workers.queue.pop_front() else {
                 return;
             };
-            state
-                .stops
-                .entry(tid)
-                .and_modify(|stop| stop.worker = Some(Pid::current_thread()));
-            drop(state);
+            drop(workers);
+            self.attend(tid);
 
-            if ptrace::seize(tid, libc::PTRACE_O_TRACEEXEC).is_err() {
-                self.release(tid, false);
-            } else if let Err(error) = self.follow(tid) {
-                // The kernel detaches from the thread when this one ends.
-                log_failure(tid, "stopping a contained thread", Err(error));
-                return self.release(tid, false);
-            }
-
-            let mut state = self.state.lock();
-            if state.idle >= IDLE_MAX {
+            let mut workers = self.workers.lock();
+            if workers.idle >= IDLE_MAX {
                 return;
             }
-            state.idle += 1;
+            workers.idle += 1;
         }
     }
 
-    fn follow(&self, tid: Pid) -> io::Result<()> {
-        ptrace::interrupt(tid)?;
-        self.release(tid, true);
+    /// Takes a thread through its stop. Afterwards, the calling thread has no tracee.
+    fn attend(&self, tid: Pid) {
+        let worker = Some(Pid::current_thread());
+        self.shard(tid).entry(tid).and_modify(|stop| stop.worker = worker);
+        if ptrace::seize(tid, libc::PTRACE_O_TRACEEXEC).is_err() {
+            return self.release(tid, false);
+        }
 
+        // A request fails only if the thread has been killed or has executed a program, and either is reported next.
+        log_failure(tid, "stopping a contained thread", ptrace::interrupt(tid));
+        self.release(tid, true);
+        loop {
+            match self.follow(tid) {
+                Ok(true) => return,
+                Ok(false) => break,
+                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+                Err(error) => break log_failure(tid, "following a contained thread", Err(error)),
+            }
+        }
+        self.release(tid, false);
+    }
+
+    /// Waits for the thread to stop, corrects its result and detaches. Returns false if it has ended instead.
+    fn follow(&self, tid: Pid) -> io::Result<bool> {
         let event = ptrace::wait_any()?;
         if !libc::WIFSTOPPED(event.status) {
-            self.release(tid, false);
-            return Ok(());
+            return Ok(false);
         }
 
-        let fixup = self
-            .state
-            .lock()
-            .stops
-            .get_mut(&tid)
-            .map(|stop| std::mem::take(&mut stop.fixup));
+        let fixup = (self.shard(tid).get_mut(&tid)).map(|stop| std::mem::take(&mut stop.fixup));
         if let Some((fixup, member)) = fixup.zip(self.context.guests.member(event.tid)) {
-            log_failure(
-                tid,
-                "correcting a result",
-                self.apply(
-                    fixup,
-                    GuestThread {
-                        tid: event.tid,
-                        pid: member.guest,
-                    },
-                ),
-            );
+            let thread = GuestThread {
+                tid: event.tid,
+                pid: member.guest,
+            };
+            log_failure(tid, "correcting a result", self.apply(fixup, thread));
         }
 
-        // The thread's next request must not find this stop.
-        let mut state = self.wait(&self.invalidated, |state| state.is_invalidating);
+        // The thread's next request must not find this stop. One that has found it has announced its invalidation before.
+        let is_invalidating = || self.is_invalidating.load(Ordering::SeqCst);
+        let mut stops = self.shard(tid);
+        while is_invalidating() {
+            drop(stops);
+            drop(self.wait(&self.invalidated, |_| is_invalidating()));
+            stops = self.shard(tid);
+        }
+
         let is_signal = event.status >> 16 == 0;
-        ptrace::detach(
-            event.tid,
-            if is_signal {
-                libc::WSTOPSIG(event.status)
-            } else {
-                0
-            },
-        )?;
-        state.stops.remove(&tid);
-        Ok(())
+        let signal = if is_signal {
+            libc::WSTOPSIG(event.status)
+        } else {
+            0
+        };
+        ptrace::detach(event.tid, signal)?;
+        stops.remove(&tid);
+        Ok(true)
     }
 
     fn apply(&self, mut fixup: Fixup, ids @ GuestThread { tid, .. }: GuestThread) -> io::Result<()> {

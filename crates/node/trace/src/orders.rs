@@ -304,17 +304,18 @@ impl Orders {
         self.receiver.lock().try_recv().ok()
     }
 
-    /// Waits up to `limit` for a command or a ptrace stop.
-    pub(super) fn wait(&self, limit: Option<Duration>) -> io::Result<()> {
+    /// Waits up to `limit` for a command, or for a ptrace stop if it `wants_stops`.
+    pub(super) fn wait(&self, limit: Option<Duration>, wants_stops: bool) -> io::Result<()> {
         let mut polls = [
             PollFd::new(&self.event, PollFlags::IN),
             PollFd::new(&self.children, PollFlags::IN),
         ];
+        let polls = &mut polls[..if wants_stops { 2 } else { 1 }];
         let limit = limit.map(|limit| Timespec {
             tv_sec: limit.as_secs() as i64,
             tv_nsec: i64::from(limit.subsec_nanos()),
         });
-        match rustix::event::poll(&mut polls, limit.as_ref()) {
+        match rustix::event::poll(polls, limit.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }

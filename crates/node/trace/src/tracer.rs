@@ -61,6 +61,10 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACESECCOMP
     | libc::PTRACE_O_EXITKILL;
 
+/// How often the tracer looks for its own stops while [members](crate::members) are being stopped. Each of theirs raises `SIGCHLD` too,
+/// and would wake it for nothing. Only relays are traced in such a session.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The parts of the tracer. Other threads use the public ones through [`Handle::run`].
 pub struct Tracer {
     context: Arc<Context>,
@@ -151,8 +155,10 @@ impl Tracer {
             self.quiescence.poll(&self.tracees);
             self.debuggers.poll(&self.tracees, &*self.supervisor);
 
-            // This returns at once for any event or command since the last wait.
-            if let Err(error) = self.handle.orders.wait(self.poll_interval()) {
+            // This misses no event or command since the last wait.
+            let polling = self.handle.members.are_active().then_some(POLL_INTERVAL);
+            let limit = self.poll_interval().into_iter().chain(polling).min();
+            if let Err(error) = self.handle.orders.wait(limit, polling.is_none()) {
                 return warn!("the tracer cannot wait: {error}");
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, write_files};
+use afield_e2e::{Arena, Job, Mode, require, write_files};
 
 /// Shell prelude for this file's test scripts. It expects the node daemon's pid in `$1`, followed by the
 /// `afield run` command that starts a job on that node.
@@ -20,13 +20,17 @@ count() {
     for thread in $threads; do $AS_NODE cat $thread/{io,status}; done | awk -v field=$2: '$1 == field { sum += $2 } END { print sum }'
 }
 replies() { count files syscw; }
-wakeups() { count $1 voluntary_ctxt_switches; }
+wakeups() { count "$1" voluntary_ctxt_switches; }
 there true
 set -x
 "#;
 
 fn check(script: &str) {
-    let mut arena = Arena::with_node(Mode::TCP);
+    check_in(Mode::TCP, script);
+}
+
+fn check_in(mode: Mode, script: &str) {
+    let mut arena = Arena::with_node(mode);
     let node = arena.node_pid().expect("the node was started").to_string();
     let script = format!("{PRELUDE}{script}");
     let mut job = Job::new(Duration::from_secs(180)).with_arguments(["bash", "-euc", &script, "test", &node]);
@@ -275,4 +279,24 @@ $afield run --stay "${prefix[@]:2}" /usr/bin/python3 -S not_dumpable.py 2>said
 grep PR_SET_DUMPABLE said
 "#
     ));
+}
+
+/// Without subordinate ids, a contained job stops at each `stat` of a system file. That must not involve a thread which all jobs share.
+#[test]
+fn correcting_owners_wakes_only_a_reader() {
+    require(&["python3"]);
+    check_in(
+        Mode::TCP_NO_SUBIDS,
+        r#"
+there() { $afield run --on node --contain "$@"; }
+stats() { there python3 -Sc "import os; assert all(os.stat('/etc/passwd').st_uid == 0 for _ in range($1))"; }
+new_session
+stats 1
+workers=$(wakeups 'member stops') tracer=$(wakeups tracer) start=$(date +%s%3N)
+stats 4000
+((workers > 0 && $(wakeups 'member stops') - workers < 1000))
+# The tracer polls meanwhile.
+(($(wakeups tracer) - tracer < 500 + ($(date +%s%3N) - start) / 2))
+"#,
+    );
 }

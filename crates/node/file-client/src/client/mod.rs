@@ -87,8 +87,8 @@ use crate::write_behind::WriteBehind;
 ///
 /// Call [`handle_tick`](Self::handle_tick) once per second.
 ///
-/// [`handle_local`](Self::handle_local) and [`status`](Self::status) need none of these steps, so that several threads can
-/// call them at once. Their time is as old as the last tick.
+/// [`handle_local`](Self::handle_local), [`status`](Self::status) and [`describe_foreign`](Self::describe_foreign) need none of these
+/// steps, so that several threads can call them at once. Their time is as old as the last tick.
 #[derive(Debug)]
 pub struct Client {
     now: Instant,

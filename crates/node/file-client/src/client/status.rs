@@ -1,11 +1,13 @@
-//! Answers `stat` without the kernel, for guests whose results the node would otherwise have to correct.
+//! Answers `stat` from the caches alone, for guests whose results the node would otherwise have to correct.
 
-use afield_abi::fuse::{Attributes, ROOT_INODE, Statx};
+use afield_abi::fuse::{Attributes, AttributesReply, Opcode, ROOT_INODE, Statx, StatxReply};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Errno;
+use zerocopy::IntoBytes;
 
-use super::Client;
-use crate::caches::births::basic_status;
+use super::{Client, proc_sizes};
+use crate::caches::births::{self, basic_status};
+use crate::request::{Request, data_reply};
 
 /// Longer chains of symbolic links, and loops, are left to the kernel.
 const LINKS_MAX: usize = 8;
@@ -40,8 +42,7 @@ fn names_from_end(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 impl Client {
     /// Returns the result of `call`, if the caches know it. Mount points and special files are left to the kernel.
     pub fn status(&self, call: StatCall<'_>) -> Option<Result<Status, Errno>> {
-        // The guest must not learn of a change while the kernel still has the old pages.
-        if !self.uses(Shortcut::StatCalls) || self.gate.is_behind() || self.gate.is_invalidating() {
+        if !self.uses(Shortcut::StatCalls) || self.is_ahead_of_kernel() {
             return None;
         }
 
@@ -51,6 +52,41 @@ impl Client {
         };
         self.count(Shortcut::StatCalls);
         Some(result)
+    }
+
+    /// Answers a request for the cached attributes of a file whose owner the sandbox does not map. The kernel may not cache the reply.
+    /// If it could, it would not have asked, so the request may overtake any other.
+    pub fn describe_foreign(&self, request: &Request<'_>) -> Option<Vec<u8>> {
+        let (inode, unique) = (request.header.inode, request.header.unique);
+        let shortcut = match request.opcode {
+            Opcode::GetAttributes => Shortcut::Attributes,
+            Opcode::Statx if births::is_plain(request) => Shortcut::BirthTimes,
+            _ => return None,
+        };
+        let attributes = self.caches.attributes.get(inode, self.now)?;
+        self.real_owner(attributes.inode)?;
+        let is_special = self.caches.shown.has(inode) || proc_sizes::applies(&attributes);
+        if is_special || !self.uses(shortcut) || self.is_ahead_of_kernel() {
+            return None;
+        }
+
+        let reply = if request.opcode == Opcode::Statx {
+            let cached = self.caches.births.reply(inode, &attributes)?;
+            data_reply(unique, &[StatxReply { valid: 0, ..cached }.as_bytes()])
+        } else {
+            let uncacheable = AttributesReply {
+                attributes,
+                ..AttributesReply::default()
+            };
+            data_reply(unique, &[uncacheable.as_bytes()])
+        };
+        self.count(shortcut);
+        Some(reply)
+    }
+
+    /// A guest must not learn of a change while the kernel still has the old pages.
+    fn is_ahead_of_kernel(&self) -> bool {
+        self.gate.is_behind() || self.gate.is_invalidating()
     }
 
     /// Returns the inode to which the path of `call` leads.

@@ -81,38 +81,49 @@ fn is_pid_file(name: &[u8]) -> bool {
         .any(|number| number.iter().all(u8::is_ascii_digit))
 }
 
+/// Returns whether the callers of `stat` are stopped to correct owners.
+pub fn corrects_owners(server: &FuseServer) -> bool {
+    server.context.guests.are_contained() && server.context.owners().is_some_and(|ids| ids.needs_correction())
+}
+
+/// Returns whether the caller of `request` may see the owners in the reply.
+pub fn is_stat(request: &Request<'_>) -> bool {
+    match request.opcode {
+        // The kernel passes a handle when it only needs the size for a read.
+        Opcode::GetAttributes => request
+            .record()
+            .is_ok_and(|record: GetAttributesRequest| record.flags & GET_HANDLE == 0),
+        opcode => opcode == Opcode::Statx,
+    }
+}
+
+/// Returns the reply to a request for the cached attributes of another user's file. Such a request needs no turn.
+pub fn describe_foreign(server: &FuseServer, request: &Request<'_>) -> Option<Vec<u8>> {
+    let applies = matches!(request.opcode, Opcode::GetAttributes | Opcode::Statx) && corrects_owners(server);
+    applies.then(|| server.tree.cached().describe_foreign(request))?
+}
+
 /// The unanswered requests whose replies have owners, each with the thread whose `stat` it serves.
 #[derive(Debug, Default)]
 pub(super) struct OwnerRequests(Mutex<HashMap<u64, (Opcode, Option<Pid>)>>);
 
 impl OwnerRequests {
-    fn apply(server: &FuseServer) -> bool {
-        server.context.guests.are_contained()
-            && server.context.owners().is_some_and(|ids| ids.needs_correction())
-    }
-
     pub fn note(&self, server: &FuseServer, request: &Request<'_>, tid: Option<Pid>) {
-        if !Self::apply(server) || !Owners::reply_has_owners(request.opcode) {
+        if !corrects_owners(server) || !Owners::reply_has_owners(request.opcode) {
             return;
         }
 
-        // The kernel passes a handle when it only needs the size for a read.
-        let is_stat = match request.opcode {
-            Opcode::GetAttributes => request
-                .record()
-                .is_ok_and(|record: GetAttributesRequest| record.flags & GET_HANDLE == 0),
-            opcode => opcode == Opcode::Statx,
-        };
-        self.0
-            .lock()
-            .insert(request.header.unique, (request.opcode, tid.filter(|_| is_stat)));
+        self.0.lock().insert(
+            request.header.unique,
+            (request.opcode, tid.filter(|_| is_stat(request))),
+        );
     }
 
     /// Makes the attributes of other users' files in a reply uncacheable. Returns the thread whose `stat` must be corrected.
     pub fn edit(&self, server: &FuseServer, reply: &mut [u8]) -> Option<Pid> {
         let (header, body) = ReplyHeader::mut_from_prefix(reply)
             .ok()
-            .filter(|_| Self::apply(server))?;
+            .filter(|_| corrects_owners(server))?;
         let (opcode, caller) = self.0.lock().remove(&header.unique)?;
 
         let client = server.tree.cached();

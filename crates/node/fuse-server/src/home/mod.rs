@@ -38,6 +38,7 @@ use crate::call_kind::call_kind;
 use crate::deferred::{self, Inspection};
 use crate::{FuseServer, dev, proc};
 
+pub(super) use self::contained::{corrects_owners, describe_foreign, is_stat};
 pub(super) use self::driving::{Sending, answer_locally, send_held, start, step};
 pub use self::forgets::forget;
 pub(super) use self::replies::replied;
