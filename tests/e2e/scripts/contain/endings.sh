@@ -6,7 +6,7 @@ cat > server <<'END'
 trap 'echo TERM >> $1.signals; ending=1' TERM
 trap 'echo HUP >> $1.signals; ending=1' HUP
 sleep 1000 &
-echo $$ > $1.up
+echo $$ > $1.pid; mv $1.pid $1.up
 until [ "$ending" ]; do wait $! || sleep 0.02; done
 sleep 0.1 && cp $1.signals $1.saved
 END
