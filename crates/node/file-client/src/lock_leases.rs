@@ -42,8 +42,6 @@ pub struct Lease {
     pub usage: Usage,
     /// Whether another process has changed the file since home has last vouched for its mode.
     pub has_changed: bool,
-    /// Whether the job has waited for the creation of a journal of this database, and so has been offered the directory.
-    pub has_waited_for_journal: bool,
     pub locked_at: Instant,
     /// When home has last granted it, if it has.
     granted_at: Option<Instant>,
@@ -58,7 +56,6 @@ impl Lease {
             job,
             usage: Usage::Open(handle),
             has_changed: false,
-            has_waited_for_journal: false,
             locked_at: now,
             granted_at: None,
             request: None,

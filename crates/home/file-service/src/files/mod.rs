@@ -101,7 +101,7 @@ use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{
     ACCESS_JOB_START, AccessRequest, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest,
-    OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    OPEN_ASYNC, Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::{Delegation, WANTS_DIRECTORY, is_deferred, links_source};
 use afield_link::lock_leases::LOCK_LEASE;
@@ -355,10 +355,13 @@ impl FileService {
                 if let Some(opcode) = opcode {
                     self.open_files.assign_handle(&whole.header, &mut reply[start..]);
                     self.post_op().append(opcode, whole, reply, start);
-                    // Nothing can follow the names of a held directory.
-                    let may_extend = request.header.padding & WANTS_DIRECTORY == 0;
-                    if may_extend && self.deferral.is_enabled && self.cache.coherence().is_some() {
+                    if self.deferral.is_enabled && self.cache.coherence().is_some() {
                         self.free_space.append(&self.tree, opcode, &request.header, reply);
+                    }
+                    // Nothing can follow the names of a held directory.
+                    if opcode == Opcode::Open && request.header.padding & WANTS_DIRECTORY != 0 {
+                        let RequestHeader { pid, inode, .. } = request.header;
+                        reply.extend(self.post_op().hold_parent(pid, inode).into_iter().flatten());
                     }
                 }
                 outcome

@@ -145,10 +145,7 @@ impl PostOp<'_> {
         }
 
         if opcode == Opcode::Open {
-            let directory =
-                (flags & WANTS_DIRECTORY != 0).then(|| self.hold_parent(request.header.pid, inode));
-            reply.extend_from_slice(after.as_bytes());
-            return reply.extend(directory.flatten().into_iter().flatten());
+            return reply.extend_from_slice(after.as_bytes());
         }
 
         // A new directory may be the top of a named tree.
@@ -187,7 +184,7 @@ impl PostOp<'_> {
     }
 
     /// Like [`hold_ahead`](Self::hold_ahead), for the directory of `file`.
-    fn hold_parent(&self, pid: Pid, file: u64) -> Option<Vec<u8>> {
+    pub(super) fn hold_parent(&self, pid: Pid, file: u64) -> Option<Vec<u8>> {
         let directory = self.tree.inodes.get(file).ok()?.parent()?;
         is_owned(self.tree, pid, directory).then(|| self.hold_ahead(pid, directory))?
     }

@@ -93,7 +93,7 @@ struct Deferral<'a, 'b> {
     client: &'a mut Client,
     request: &'a Request<'b>,
     holder: Holder,
-    /// Whether the request is [for a leased database's journal](Client::database_lease).
+    /// Whether the request is [for a leased database's journal](Client::is_for_journal).
     is_companion: bool,
     /// The names and inodes that the request modifies.
     touched: Modifications,
@@ -652,7 +652,7 @@ impl Client {
         };
         let mut deferral = Deferral {
             now: self.now,
-            is_companion: self.database_lease(exchange).is_some(),
+            is_companion: self.is_for_journal(exchange),
             bases: self.bases(&touched),
             date: None,
             client: self,

@@ -32,10 +32,7 @@ impl Client {
         let creator = self.deferring_caller(exchange)?.creator();
         match self.caches.holdings.role(exchange.inode(), creator) {
             // A database's journal is as private as a build step's files.
-            Holder::Nobody => self
-                .database_lease(exchange)
-                .filter(|lease| lease.has_waited_for_journal)
-                .map(|_| Holder::Step(creator.job)),
+            Holder::Nobody => self.is_for_journal(exchange).then_some(Holder::Step(creator.job)),
             holder => Some(holder),
         }
     }
@@ -59,25 +56,24 @@ impl Client {
         (is_owner && mask & !(record.attributes.mode >> 6 & known) == 0).then(|| exchange.answer(&[]))?
     }
 
-    /// Returns the directory of the file that `request` opens, if that is to rewrite the file or to append to it. Databases and
-    /// lock files are opened for reading too, and may have a lease at home for which an `open` must be able to wait.
-    fn directory_of_output(&self, request: &Request<'_>) -> Option<u64> {
+    /// Returns the directory of the file that `request` opens for writing, and the flags.
+    fn opened_for_writing(&self, request: &Request<'_>) -> Option<(u64, i32)> {
         let OpenRequest { flags, .. } = request.record().ok().filter(|_| request.opcode == Opcode::Open)?;
-        let (access, truncates) = (flags as i32 & libc::O_ACCMODE, flags as i32 & libc::O_TRUNC != 0);
-        let is_output = access == libc::O_WRONLY || access == libc::O_RDWR && truncates;
-        match is_output.then(|| self.caches.kernel_cache.parents(request.header.inode))?[..] {
-            [directory] => Some(directory),
+        let writes = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+        match writes.then(|| self.caches.kernel_cache.parents(request.header.inode))?[..] {
+            [directory] => Some((directory, flags as i32)),
             _ => None,
         }
     }
 
-    /// Lets a job hold an older file that it opens as an output, if it holds the directory.
+    /// Lets a job hold an older file that it opens to rewrite it or to append to it, if it holds the directory. Databases and
+    /// lock files are opened for reading too, and may have a lease at home for which an `open` must be able to wait.
     pub(super) fn adopt_output(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let caller = self
-            .deferring_caller(exchange)
-            .filter(|it| it.scope == Scope::Delegation)?;
-        let directory = self.directory_of_output(&exchange.request)?;
-        self.adopt((directory, exchange.inode()), caller.job);
+        let job = self.holding_job(exchange)?;
+        let (directory, flags) = self.opened_for_writing(&exchange.request)?;
+        if flags & libc::O_ACCMODE == libc::O_WRONLY || flags & libc::O_TRUNC != 0 {
+            self.adopt((directory, exchange.inode()), job);
+        }
         None
     }
 
@@ -97,7 +93,8 @@ impl Client {
         Some(())
     }
 
-    /// Returns the bits with which a request that waits for home asks to hold files.
+    /// Returns the bits with which a request that waits for home asks to hold files. Any that changes a name or opens a file for
+    /// writing asks for its directory.
     pub(super) fn holding_bits(&self, request: &Request<'_>, job: Pid) -> u16 {
         let holdings = &self.caches.holdings;
         if request.opcode.changes_names() {
@@ -112,8 +109,8 @@ impl Client {
         // Only creations renew a lease.
         let is_usable =
             |directory| holdings.holds(directory, job) && holdings.leased(directory, self.now).is_some();
-        match self.directory_of_output(request) {
-            Some(directory) if !is_usable(directory) => HOLDS | WANTS_DIRECTORY,
+        match self.opened_for_writing(request) {
+            Some((directory, _)) if !is_usable(directory) => HOLDS | WANTS_DIRECTORY,
             _ => 0,
         }
     }

@@ -38,34 +38,18 @@ impl Client {
             .then_some(lease)
     }
 
-    /// If a request creates or removes a file that belongs to an SQLite database, returns the inode of that database.
-    fn database_for(&self, exchange: &Exchange<'_, '_>) -> Option<u64> {
+    /// Returns whether a request creates or removes a file that belongs to an SQLite database which only the caller's job has open.
+    pub(super) fn is_for_journal(&self, exchange: &Exchange<'_, '_>) -> bool {
         let start = match exchange.request.opcode {
             Opcode::Create => size_of::<CreateRequest>(),
             Opcode::Unlink => 0,
-            _ => return None,
+            _ => return false,
         };
-        let name = exchange
-            .request
-            .body()
-            .get(start..)?
-            .split(|byte| *byte == 0)
-            .next()?;
-        self.caches
-            .kernel_cache
-            .lasting_entry(exchange.inode(), database_of(name)?)
-    }
-
-    /// Returns the lease of that database, if it shows that only the caller's job has the database open.
-    pub(super) fn database_lease(&self, exchange: &Exchange<'_, '_>) -> Option<&Lease> {
-        self.usable_lease(exchange, self.database_for(exchange)?)
-    }
-
-    /// Records that the creation of a journal waits for home.
-    pub(super) fn note_journal(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let database = self.database_for(exchange)?;
-        self.lock_leases.leases.get_mut(&database)?.has_waited_for_journal = true;
-        None
+        let rest = exchange.request.body().get(start..);
+        rest.and_then(|rest| database_of(rest.split(|byte| *byte == 0).next()?))
+            .and_then(|name| self.caches.kernel_cache.lasting_entry(exchange.inode(), name))
+            .and_then(|database| self.usable_lease(exchange, database))
+            .is_some()
     }
 
     /// Follows the owners of record locks, and the changes after which an `open` may fail.

@@ -160,7 +160,6 @@ const STAGES: &[Stage] = {
         always(&[], Client::choose_purpose),
         always(&[], Client::use_prefetched),
         always(&[Open], Client::open_with_lease),
-        always(&[Create], Client::note_journal),
         always(&[ReadDirectory, ReadDirectoryPlus], Client::list_held),
         always(&[GetAttributes, Statx], Client::ask_for_dates),
         shortcut(S::ReadAhead, &[Read], Client::read_ahead),
