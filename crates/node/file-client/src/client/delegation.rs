@@ -3,7 +3,7 @@
 use afield_abi::fuse::{
     AccessRequest, LinkRequest, Opcode, OpenRequest, RequestHeader, WriteRequest, write_flag,
 };
-use afield_link::deferred::{ASSIGNED, Delegation, HOLDS, Scope, WANTS_DIRECTORY};
+use afield_link::deferred::{Delegation, HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::post_op::{self, HELD};
 use afield_link::shortcuts::Shortcut;
 use afield_link::wire::WireError;
@@ -187,7 +187,7 @@ impl Client {
     }
 
     /// Answers the `fstat` with which many libraries follow a creation. The times are lower bounds, and the first write
-    /// replaces them anyway.
+    /// replaces them anyway. So this needs no [dates](crate::dates), which not every job and file system can have.
     pub(super) fn describe_new(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let inode = exchange.inode();
         let attributes = self.caches.attributes.provisional(inode);
@@ -202,18 +202,6 @@ impl Client {
         let mut reply = reply.filter(|_| births::is_plain(&exchange.request))?;
         reply.valid = 0;
         exchange.answer(reply.as_bytes())
-    }
-
-    /// Records that a guest is about to wait for attributes, which a spare inode may avoid next time.
-    pub(super) fn note_wait(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let known = self
-            .caches
-            .attributes
-            .for_page_cache(exchange.inode(), self.now)?;
-        if known.mode & libc::S_IFMT == libc::S_IFREG && known.inode & ASSIGNED != 0 && known.size == 0 {
-            self.spares.missed();
-        }
-        None
     }
 
     pub(super) fn return_files(&mut self) {

@@ -287,11 +287,18 @@ impl Client {
         exchange.answer(StatxReply { valid: 0, ..reply }.as_bytes())
     }
 
-    /// Records that a guest waits for attributes. If its job holds the file, later ones should not have to.
-    pub(super) fn ask_for_dates(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+    /// Records that a guest waits for attributes. If its job holds the file, spare inodes and dates avoid the next waits.
+    pub(super) fn note_wait(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         // Home's reply must not be contradicted.
         let inode = exchange.inode();
         self.caches.attributes.drop_prediction(inode);
+
+        let known = self.caches.attributes.for_page_cache(inode, self.now);
+        if known.is_some_and(|it| {
+            it.mode & libc::S_IFMT == libc::S_IFREG && it.inode & ASSIGNED != 0 && it.size == 0
+        }) {
+            self.spares.missed();
+        }
 
         let job = self
             .holding_job(exchange)

@@ -145,7 +145,6 @@ const STAGES: &[Stage] = {
         shortcut(S::FreeSpace, &[FileSystem], Client::describe_file_system),
         shortcut(S::NewFiles, &[Read], Client::read_written),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
-        always(&[GetAttributes, Statx], Client::note_wait),
 
         // From here on, the request has home's handle, and the caches assume that home will execute it.
         always(&[], Client::translate_handle),
@@ -161,7 +160,7 @@ const STAGES: &[Stage] = {
         always(&[], Client::use_prefetched),
         always(&[Open], Client::open_with_lease),
         always(&[ReadDirectory, ReadDirectoryPlus], Client::list_held),
-        always(&[GetAttributes, Statx], Client::ask_for_dates),
+        always(&[GetAttributes, Statx], Client::note_wait),
         shortcut(S::ReadAhead, &[Read], Client::read_ahead),
         always(&[Read], Client::read_contents),
         shortcut(S::FreeSpace, &[Open, SetLock, SetLockWait], Client::expect_free_space),
