@@ -9,7 +9,7 @@ use serde_json::Value;
 const TURNS: u64 = 12;
 
 /// Repeats a line of Python in a contained job, and returns its round trips by cause and operation.
-fn explain(calls: &str) -> Value {
+fn explain(options: &[&str], calls: &str) -> Value {
     require(&["python3"]);
     let mut arena = Arena::undisturbed(Mode::TCP);
     arena.start_node();
@@ -21,7 +21,8 @@ fn explain(calls: &str) -> Value {
         let script = format!("import os; from fcntl import *\nfor _ in range({TURNS}): {calls}");
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = arena.prefix();
-        job.arguments.insert(2, "--contain".into());
+        job.arguments
+            .splice(2..2, ["--contain"].iter().chain(options).map(Into::into));
         job.arguments
             .extend(["/usr/bin/python3", "-Sc", &script].map(Into::into));
         let running = arena.start(&job);
@@ -46,26 +47,33 @@ fn trips(causes: &Value, cause: &str, operation: &str) -> u64 {
 
 #[test]
 fn statfs_comes_with_an_open_or_a_lock() {
-    let causes = explain(
-        "f = os.open('guard', os.O_RDWR); os.statvfs('guard'); flock(f, LOCK_EX); os.statvfs('data'); os.close(f)",
-    );
-    // The first call for each file always waits.
-    assert!(
-        (2..TURNS).contains(&trips(&causes, "miss", "statfs")),
-        "{causes:#}"
-    );
+    // With `--own`, each open also asks for its directory.
+    for options in [&[][..], &["--own", "elsewhere"]] {
+        let causes = explain(
+            options,
+            "f = os.open('guard', os.O_RDWR); os.statvfs('guard'); flock(f, LOCK_EX); os.statvfs('data'); os.close(f)",
+        );
+        // The first call for each file always waits.
+        assert!(
+            (2..TURNS).contains(&trips(&causes, "miss", "statfs")),
+            "{causes:#}"
+        );
+    }
 }
 
 #[test]
 fn a_locked_file_is_not_opened_again() {
     let lock = |name| format!("f = os.open('{name}', os.O_RDONLY); flock(f, LOCK_SH); os.close(f)");
-    let causes = explain(&format!("{}; {}", lock("data"), lock("guard")));
+    let causes = explain(&[], &format!("{}; {}", lock("data"), lock("guard")));
     assert!(trips(&causes, "miss", "open") < TURNS, "{causes:#}");
 }
 
 #[test]
 fn a_downgrade_and_a_close_do_not_wait() {
-    let causes = explain("f = os.open('data', os.O_RDWR); lockf(f, LOCK_EX); lockf(f, LOCK_SH); os.close(f)");
+    let causes = explain(
+        &[],
+        "f = os.open('data', os.O_RDWR); lockf(f, LOCK_EX); lockf(f, LOCK_SH); os.close(f)",
+    );
     let waits = ["lock", "close"].map(|operation| trips(&causes, "change", operation));
     assert_eq!(waits, [TURNS, 0], "{causes:#}");
 }

@@ -243,6 +243,50 @@ fn the_outputs_of_an_earlier_run_are_rewritten_without_waiting() {
     arena.expect_clean();
 }
 
+/// A database is opened in that way, and its job must be able to hold it.
+#[test]
+fn any_open_for_writing_gets_the_directory() {
+    let mut arena = arena();
+    let (_, all) = trips(&arena, ("--own .", "exec 3<> src/a/f1; rm src/a/f2"), &[]);
+    let waits = all["change"]["operations"]["unlink"]["trips"].as_u64();
+    assert_eq!(waits.unwrap_or(0), 0, "{all:#}");
+    arena.prepare("test ! -e src/a/f2");
+    arena.expect_clean();
+}
+
+/// `configure` writes `config.status` in that way.
+#[test]
+fn a_script_is_extended_without_waiting() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(2));
+
+    // A creation renews the lease on home's free space.
+    let write = format!(
+        "for n in $(seq {FILES}); do echo '#!/bin/sh' > out/$n; chmod +x out/$n; echo echo $n >> out/$n; done"
+    );
+    let (_, all) = trips(&arena, ("--own .", &format!("mkdir out; {write}")), &[]);
+    let causes = all.as_object().unwrap().values();
+    let opens = causes.filter_map(|cause| cause["operations"]["open"]["trips"].as_u64());
+    assert!(opens.sum::<u64>() < FILES / 2, "{all:#}");
+    arena.prepare(&format!("for n in $(seq {FILES}); do equal $(out/$n) $n; done"));
+    arena.expect_clean();
+}
+
+#[test]
+fn a_program_that_runs_at_home_cannot_be_rewritten() {
+    let mut arena = arena();
+    arena.prepare("mkfifo built running");
+
+    let script = "mkdir out; dd if=/bin/sh bs=1M status=none > out/sh; chmod +x out/sh; echo > built; read x < running; : > out/new; \
+                  if true 2> /dev/null >> out/sh; then echo written; else echo busy; fi; echo > go";
+    let running = arena.start(&job(&arena, "--own .", script));
+    arena.prepare("read x < built; await out/sh -c 'echo > running; read x < go'");
+    let outcome = running.wait();
+    outcome.expect_exit(0);
+    assert_eq!(outcome.output(), "busy\n");
+    arena.expect_clean();
+}
+
 #[test]
 fn appended_data_and_new_modes_are_known_on_the_node() {
     let mut arena = arena();

@@ -563,6 +563,7 @@ impl Coherence {
         }
 
         if has(libc::FAN_DELETE_SELF) && state.records.remove(key).is_some() {
+            mark.is_deleted.store(true, Ordering::SeqCst);
             // The kernel has removed the mark.
             mark.end();
             self.marks.fetch_sub(1, Ordering::SeqCst);

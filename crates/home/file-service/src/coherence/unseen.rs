@@ -4,6 +4,7 @@
 //! [`Delegation::View`]. A deferred request that arrives before the return of that view was made in ignorance of the change.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use afield_link::deferred::Delegation;
@@ -200,6 +201,12 @@ impl Subscription {
             .get(&self.number)
             .and_then(|it| it.unseen.as_ref());
         unseen.is_some_and(|unseen| unseen.numbers.contains_key(change))
+    }
+
+    /// Returns whether the file of `mark` is known to have lost its last name and its last user.
+    pub(crate) fn is_deleted(&self, mark: &Mark) -> bool {
+        self.coherence.drain(&mut self.coherence.lock());
+        mark.is_deleted.load(Ordering::SeqCst)
     }
 
     /// Records that the node has seen the changes up to `latest`.

@@ -39,6 +39,8 @@ pub struct Mark {
     number: AtomicU64,
     /// Whether fanotify still watches the inode.
     alive: AtomicBool,
+    /// Whether the kernel has reported that the inode no longer exists.
+    pub(super) is_deleted: AtomicBool,
     /// Caches whether other processes may write to the file, as a [`Writers`] discriminant. Each invalidation
     /// of this value increments `writers_generation`.
     writers: AtomicU8,
@@ -83,6 +85,7 @@ impl Mark {
             probes: Mutex::default(),
             number: AtomicU64::new(number),
             alive: AtomicBool::new(true),
+            is_deleted: AtomicBool::new(false),
             writers: AtomicU8::new(0),
             writers_generation: AtomicU64::new(0),
             search: AtomicU8::new(0),

@@ -73,6 +73,10 @@ impl Excerpt {
         (self.range.end - self.range.start) as usize
     }
 
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.join(&[])
+    }
+
     /// Returns `prefix`, followed by the data.
     fn join(&self, prefix: &[u8]) -> Vec<u8> {
         let length = prefix.len() + self.size();
@@ -102,7 +106,7 @@ impl Excerpt {
 
     /// Returns the data with its hash.
     pub fn to_chunk(&self) -> (Hash, Arc<[u8]>) {
-        let data = self.join(&[]);
+        let data = self.to_vec();
         (hash(&data), data.into())
     }
 }

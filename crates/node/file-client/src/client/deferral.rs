@@ -8,7 +8,7 @@
 //! | `mkdir` | no | if it [is filling](Record::is_being_filled) the directory |
 //! | `link` | no | the same, and the file is held or a [link source](afield_link::deferred::LinkSource) |
 //! | mode, owner, times | if it has created the file | if it holds the file |
-//! | `open` for writing, `ftruncate` | no | the same |
+//! | `open` for writing, `ftruncate` | no | the same, unless it may be a running program |
 //! | `unlink`, `rmdir` | if it has created the file | if it holds the directory |
 //! | `rename` | the same, for a file and a free name | if it holds both directories; a directory moves like a new one |
 //!
@@ -260,6 +260,17 @@ impl Deferral<'_, '_> {
         Some([entry.as_bytes(), self.open_reply(inode, flags, true).as_bytes()].concat())
     }
 
+    /// Returns false if guests have written the start of `inode`, and it is not that of an ELF file. Only such a program gives `ETXTBSY`
+    /// for as long as a process runs it. A script does so only during `execve`, for whose end home waits.
+    fn may_be_elf(&self, inode: u64) -> bool {
+        const MAGIC: &[u8] = b"\x7fELF";
+        let (written, size) = (&self.client.caches.written, self.known(inode).map(|it| it.size));
+        let start = written.known_part(inode, 0..MAGIC.len() as u64, size);
+        start
+            .and_then(|range| written.read(inode, range))
+            .is_none_or(|start| start.to_vec() == MAGIC)
+    }
+
     fn open(&mut self) -> Option<Vec<u8>> {
         let (inode, flags) = (
             self.header.inode,
@@ -270,9 +281,9 @@ impl Deferral<'_, '_> {
             .held(inode)
             .and(self.client.caches.holdings.leased(inode, self.now))?
             .attributes;
-        // A process at home may be executing a program, which makes this fail.
-        let is_allowed = mode & (libc::S_IFMT | 0o7711) == libc::S_IFREG | 0o600 && uid == self.header.uid;
-        if !self.is_delegated() || !is_allowed || is_executed || !writes_behind(flags) {
+        let is_allowed = mode & (libc::S_IFMT | 0o7600) == libc::S_IFREG | 0o600 && uid == self.header.uid;
+        let may_be_running = mode & 0o111 != 0 && self.may_be_elf(inode);
+        if !self.is_delegated() || !is_allowed || may_be_running || is_executed || !writes_behind(flags) {
             return None;
         }
 

@@ -274,14 +274,25 @@ impl InodeTable {
             None => inode.nameless.load(Ordering::Acquire),
         };
         if is_gone {
-            let mut shard = self.identities(identity);
-            if shard
-                .get(identity)
-                .is_some_and(|other| Arc::ptr_eq(other, &inode))
-            {
-                shard.remove(identity);
-            }
+            self.release_identity(&inode);
         }
+    }
+
+    fn release_identity(&self, inode: &Arc<Inode>) {
+        let mut shard = self.identities(&inode.identity);
+        if shard
+            .get(&inode.identity)
+            .is_some_and(|other| Arc::ptr_eq(other, inode))
+        {
+            shard.remove(&inode.identity);
+        }
+    }
+
+    /// Makes the unnamed `file` stand for a deleted inode, whose number the kernel may give to another.
+    pub fn substitute(&self, inode: &Arc<Inode>, file: File) {
+        self.release_identity(inode);
+        self.unlinked(inode);
+        self.cache_descriptor(inode, file);
     }
 
     /// Returns the inode that `identity` identifies, and increments its FUSE lookup count. Returns `None`

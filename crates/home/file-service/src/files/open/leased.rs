@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use afield_abi::fuse::{LOCK_ASYNC, LockRequest, OpenReply, OpenRequest, RequestHeader};
-use afield_link::deferred::is_deferred;
-use afield_link::lock_leases::{LOCK_LEASE, OPEN_LEASE};
+use afield_abi::fuse::{LOCK_ASYNC, LockRequest};
+use afield_link::lock_leases::LOCK_LEASE;
 use afield_linux::Pid;
-use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use super::{Inode, OpenFiles, Result};
@@ -49,36 +47,5 @@ impl OpenFiles {
         self.tree
             .descriptor_of(inode)
             .is_ok_and(|file| leased(&*file).is_some())
-    }
-
-    /// Executes an `OPEN` that the node has already acknowledged. It blocks only for another node's lease, since later requests are
-    /// queued behind it.
-    pub(super) fn open_in_order(
-        &self,
-        header: &RequestHeader,
-        inode: &Arc<Inode>,
-        record: OpenRequest,
-    ) -> Result<OpenReply> {
-        let (layers, at_once) = (
-            self.tree.layers_for(header.pid),
-            record.flags | libc::O_NONBLOCK as u32,
-        );
-        let reuses = is_deferred(header) && record.open_flags & OPEN_LEASE != 0;
-        let flags = OFlags::from_bits_retain(record.flags);
-        let description = reuses.then(|| self.lock_leases.reuse(inode.id, flags)).flatten();
-
-        match self.open_inode(layers.sharing(description.as_deref()), inode, at_once) {
-            Err(Errno::AGAIN) if header.pid != Pid::NONE => {
-                // A node returns its lease before such an open, or does not use the one that is on its way.
-                self.lock_leases.end(inode.id);
-                let flags = if self.is_leased(inode) {
-                    record.flags
-                } else {
-                    at_once
-                };
-                self.open_inode(layers, inode, flags)
-            }
-            result => result,
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! Handles the FUSE requests that open and release files and directories.
 
+mod acknowledged;
 mod formats;
 mod handles;
 mod leased;

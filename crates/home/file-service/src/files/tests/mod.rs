@@ -5,6 +5,7 @@ mod changes;
 mod coherence;
 mod data;
 mod dates;
+mod deferred;
 mod directories;
 mod exhaustion;
 mod hostile;
