@@ -258,7 +258,11 @@ impl Deferral {
     /// successful. Invalidates the node's cache of the inode, and returns a description for the user.
     fn fail(&self, action: &str, inode: u64, name: Option<&CStr>, errno: afield_linux::Errno) -> String {
         self.cache.invalidate(inode);
-        let path = self.tree.shown_path(inode, name);
+        // Another process may have removed or renamed it.
+        let path = match self.tree.descriptor(inode) {
+            Ok(_) => self.tree.shown_path(inode, name),
+            Err(_) => self.tree.last_path(inode, name),
+        };
         format!("cannot {action} {path:?}: {}", io::Error::from(errno))
     }
 }

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 
 use afield_abi::fuse::{Opcode, OpenReply, OpenRequest, ROOT_INODE, ReplyHeader, RequestHeader};
 use afield_link::deferred::DEFERRED;
-use afield_linux::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::coherence::caching_client;
@@ -17,8 +16,10 @@ use crate::test_support;
 const REWRITE: i32 = libc::O_RDWR | libc::O_TRUNC;
 const APPEND: i32 = libc::O_WRONLY | libc::O_APPEND;
 
-/// Returns the handle of a deferred open.
-fn open_deferred(client: &Client, inode: u64, flags: i32) -> Result<u64, Errno> {
+const LOST: &str = "cannot open \"/output\": Stale file handle";
+
+/// Returns the handle of a deferred open, or the message with which it ends the job.
+fn open_deferred(client: &Client, inode: u64, flags: i32) -> Result<u64, String> {
     let open = OpenRequest {
         flags: flags as u32,
         open_flags: 0,
@@ -29,9 +30,9 @@ fn open_deferred(client: &Client, inode: u64, flags: i32) -> Result<u64, Errno> 
 
     let mut reply = Vec::new();
     client.service.handle(&request, &mut reply);
-    match ReplyHeader::read_from_prefix(&reply).unwrap() {
-        (ReplyHeader { error: 0, .. }, body) => Ok(record::<OpenReply>(body).handle),
-        (header, _) => Err(Errno::from_raw(-header.error)),
+    match client.service.deferral.failure(&request, &reply) {
+        None => Ok(record::<OpenReply>(&reply[size_of::<ReplyHeader>()..]).handle),
+        Some(message) => Err(message),
     }
 }
 
@@ -52,7 +53,8 @@ fn a_replaced_file_is_rewritten_without_a_name() {
     fs::rename(client.path("new"), client.path("output")).unwrap();
 
     // The former contents are gone.
-    assert_eq!(open_deferred(&client, inode, APPEND), Err(Errno::ESTALE));
+    let message = open_deferred(&client, inode, APPEND).unwrap_err();
+    assert!(message.starts_with(LOST), "{message}");
 
     let handle = open_deferred(&client, inode, REWRITE).unwrap();
     assert_eq!(client.write(inode, handle, 0, b"result", REWRITE), Ok(6));
@@ -74,7 +76,8 @@ fn the_data_for_a_renamed_file_is_not_discarded() {
     let client = caching_client();
     let inode = older_file(&client, "output");
     fs::rename(client.path("output"), client.path("elsewhere")).unwrap();
-    assert_eq!(open_deferred(&client, inode, REWRITE), Err(Errno::ESTALE));
+    let message = open_deferred(&client, inode, REWRITE).unwrap_err();
+    assert!(message.starts_with(LOST), "{message}");
 }
 
 #[test]
