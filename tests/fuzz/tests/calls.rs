@@ -224,9 +224,10 @@ impl Node for StubPeer {
     fn replace_volumes(
         &self,
         _: Vec<afield_link::resources::NodeDirectory>,
-        answer: Answer<bool>,
+        _: afield_link::resources::Claims,
+        answer: Answer<Option<Result<Vec<afield_link::resources::Volume>, String>>>,
     ) -> Result<(), ()> {
-        answer.send(&true).map_err(|_| ())
+        answer.send(&None).map_err(|_| ())
     }
 
     fn renew_loan(&self, answer: Answer<bool>) -> Result<(), ()> {

@@ -81,6 +81,7 @@ fn first_words() {
         finds_copies: false,
         direct: Vec::new(),
         file_systems: 2,
+        mount_paths: vec!["/dev/null".to_owned()],
         outage: Default::default(),
         interfaces: vec![NODE_INTERFACE.offer()],
     };

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_devices::{Lender, Loan};
-use afield_link::resources::NodeDirectory;
+use afield_link::resources::{Claims, NodeDirectory, Volume, VolumeRequest};
 use afield_link::secure::Fingerprint;
 use afield_link::wire::SessionRefusal;
 use afield_sync::Mutex;
@@ -114,6 +114,12 @@ impl LoanState {
         mount(loan).inspect_err(|_| self.is_lost.store(true, Ordering::SeqCst))?;
         self.is_held.store(true, Ordering::SeqCst);
         Ok(())
+    }
+
+    /// Returns the answer to [`VolumeRequest::Claim`].
+    pub fn claim(&self, claims: Claims) -> Result<Vec<Volume>, String> {
+        let volumes = self.lender.volumes.serve(&VolumeRequest::Claim(claims));
+        volumes.map_err(|error| error.to_string())
     }
 
     fn may_renew(&self, limits: &Limits) -> bool {

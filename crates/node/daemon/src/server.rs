@@ -14,7 +14,7 @@ use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::copies::{CopyReply, CopyRequest, Selection};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
-use afield_link::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
+use afield_link::resources::{Claims, NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::shortcuts::Shortcuts;
 use afield_link::undelivered::{Action, Chunk, Leftovers};
@@ -141,10 +141,16 @@ impl Node for Server {
         Ok(())
     }
 
-    fn replace_volumes(&self, volumes: Vec<NodeDirectory>, answer: Answer<bool>) -> Result<(), SessionError> {
+    fn replace_volumes(
+        &self,
+        volumes: Vec<NodeDirectory>,
+        claims: Claims,
+        answer: Answer<Option<Result<Vec<Volume>, String>>>,
+    ) -> Result<(), SessionError> {
         let keeper = self.keeper.clone();
         let _ = self.spawner.send(Task::ReplaceVolumes(Replacement {
             volumes,
+            claims,
             keeper,
             answer,
         }));

@@ -361,13 +361,14 @@ fn serve_sandbox(
     writer.start_holding()?;
 
     let keeper = Keeper::start(&context, &tree, &files, hello, &terms, sandbox.init)?;
-    let keeps = (
-        files.contents().map(|cache| &cache.store),
-        &limits.direct[..],
-        context.kernel.count(),
-        terms.outage,
-    );
-    welcome(&writer, name, None, keeps)?;
+    let offer = Offer {
+        store: files.contents().map(|cache| &cache.store),
+        direct: &limits.direct,
+        file_systems: context.kernel.count(),
+        mount_paths: sandbox.mount_paths(),
+        outage: terms.outage,
+    };
+    welcome(&writer, name, None, offer)?;
     reader.set_timeout(None)?;
 
     // If the set-up was slow, this reports an outage at once, which must not precede the welcome.
@@ -443,6 +444,7 @@ fn serve_sandbox(
     let memory_bytes = limits.memory_bytes;
     start("spawner", move || {
         let ready = sandbox.wait_until_mounted(&spawning.tree);
+        afield_fuse_server::home::end_mounts(&spawner_files);
         let ready = ready.map(|made| spawning.tree.mounts.end(Some(made)));
         let ready = ready.and_then(|()| sandbox.start_translator(&spawning.context.guests));
         if ready.is_ok() {
@@ -598,17 +600,23 @@ fn refuse_home(writer: &Writer, name: &str, why: &str) -> Result<(), LinkError> 
     welcome(writer, name, Some(refusal), Default::default())
 }
 
+/// The parts of a [`Welcome`] that a refusal leaves empty.
+#[derive(Default)]
+struct Offer<'a> {
+    store: Option<&'a afield_content_cache::Store>,
+    direct: &'a [PathBuf],
+    file_systems: usize,
+    mount_paths: Vec<String>,
+    outage: OutageTerms,
+}
+
 fn welcome(
     writer: &Writer,
     name: &str,
     refusal: Option<SessionRefusal>,
-    (store, direct, file_systems, outage): (
-        Option<&afield_content_cache::Store>,
-        &[std::path::PathBuf],
-        usize,
-        OutageTerms,
-    ),
+    offer: Offer<'_>,
 ) -> Result<(), LinkError> {
+    let store = offer.store;
     let message = Welcome {
         protocol: afield_link::PROTOCOL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -619,9 +627,10 @@ fn welcome(
         caches_contents: store.is_some(),
         is_cache_warm: store.is_some_and(afield_content_cache::Store::is_warm),
         finds_copies: store.is_some_and(|store| store.account.is_some()),
-        direct: direct.to_vec(),
-        file_systems: file_systems as u32,
-        outage,
+        direct: offer.direct.to_vec(),
+        file_systems: offer.file_systems as u32,
+        mount_paths: offer.mount_paths,
+        outage: offer.outage,
         interfaces: vec![NODE_INTERFACE.offer()],
         kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
         wall_ms: Some(afield_link::wall_clock::reported_ms()),

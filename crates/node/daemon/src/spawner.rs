@@ -14,7 +14,7 @@ use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
 use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
-use afield_link::resources::NodeDirectory;
+use afield_link::resources::{Claims, NodeDirectory, Volume};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, pidfd};
 use afield_pause_points::PausePoint;
@@ -60,9 +60,10 @@ pub enum Task {
 #[derive(Debug)]
 pub struct Replacement {
     pub volumes: Vec<NodeDirectory>,
+    pub claims: Claims,
     /// It tells other sessions which volumes this one's jobs can change.
     pub keeper: Option<Arc<Keeper>>,
-    pub answer: Answer<bool>,
+    pub answer: Answer<Option<Result<Vec<Volume>, String>>>,
 }
 
 /// A request to create a migrating guest's new process. The process receives the guest's memory while the
@@ -193,7 +194,10 @@ impl Spawner {
             Task::ReplaceVolumes(replacement) => {
                 let result = self.replace_volumes(&replacement.volumes, replacement.keeper.as_deref());
                 let result = result.inspect_err(|error| debug!("cannot replace the volumes: {error}"));
-                if let Err(error) = replacement.answer.send(&result.is_ok()) {
+                afield_fuse_server::home::end_mounts(&self.files);
+
+                let claimed = result.ok().map(|()| self.loan.claim(replacement.claims));
+                if let Err(error) = replacement.answer.send(&claimed) {
                     debug!("notifying home: {error}");
                 }
             }

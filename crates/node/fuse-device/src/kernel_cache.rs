@@ -261,6 +261,13 @@ impl KernelCache {
         true
     }
 
+    /// Records that the node has answered the latest [counted](Self::count) lookup of `inode` without asking home.
+    pub fn recount_as_own(&mut self, inode: u64) {
+        if let Some(known) = self.inodes.get_mut(&inode) {
+            known.own_lookups += 1;
+        }
+    }
+
     /// Records a hard link to a cached inode, which the node has answered itself. Returns false if the kernel must not
     /// cache the entry.
     #[must_use]

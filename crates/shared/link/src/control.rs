@@ -19,7 +19,7 @@ use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use crate::outage::{CachedOpens, WaitingCall};
 use crate::ports::PortReport;
-use crate::resources::{NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
+use crate::resources::{Claims, NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
@@ -246,11 +246,15 @@ pub trait Node {
     #[at_most_once(timeout = "5s")]
     #[later]
     fn renew_loan(&self) -> bool;
-    /// Gives a session whose contained jobs have ended these volumes in place of its own, and reserves them. Returns false
-    /// if the next job needs a new session.
+    /// Gives a session whose contained jobs have ended these volumes in place of its own, and reserves them. Returns the
+    /// answer to [`VolumeRequest::Claim`] for `claims`, or `None` if the next job needs a new session.
     #[at_most_once(timeout = "10s")]
     #[later]
-    fn replace_volumes(&self, volumes: Vec<NodeDirectory>) -> bool;
+    fn replace_volumes(
+        &self,
+        volumes: Vec<NodeDirectory>,
+        claims: Claims,
+    ) -> Option<Result<Vec<Volume>, String>>;
     /// Returns the volumes that it has listed or removed.
     #[at_most_once(timeout = "600s")]
     #[later]

@@ -26,7 +26,7 @@ use crate::deferred::LinkSource;
 use crate::wire::WireError;
 
 /// Maximum name length of a directory entry or extended attribute.
-const NAME_BYTES_MAX: usize = 255;
+pub const NAME_BYTES_MAX: usize = 255;
 
 /// The name under which an empty list of extended attributes counts as an absent attribute. No attribute can have it.
 pub const ANY_XATTR: &std::ffi::CStr = c"*";
@@ -41,6 +41,14 @@ pub const CHUNK_MAX: u32 = (FILE_BYTES_MAX / CHUNK_BYTES as u64) as u32;
 pub enum PrefetchedRequest<'a> {
     /// Lookup of a name in a directory. The resulting entry may be negative.
     Name {
+        /// The directory's inode id.
+        directory: u64,
+        /// The name to look up.
+        name: &'a [u8],
+    },
+    /// Lookup of a name on the way to a mount point. Only the sandbox's init uses the reply, for as long as it makes the
+    /// mounts. It may therefore be one that home cannot invalidate.
+    MountName {
         /// The directory's inode id.
         directory: u64,
         /// The name to look up.
@@ -150,6 +158,7 @@ const TAG_STATUS: u8 = 7;
 const TAG_ATTRIBUTES: u8 = 8;
 const TAG_SOURCE: u8 = 9;
 const TAG_HELD: u8 = 10;
+const TAG_MOUNT_NAME: u8 = 11;
 
 /// Appends a prefetched reply, directory listing or read hint to a prefetch frame's payload. Names must not
 /// exceed Linux's length limit.
@@ -178,6 +187,7 @@ pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
         } => {
             let (tag, node, number, name) = match question {
                 PrefetchedRequest::Name { directory, name } => (TAG_NAME, directory, 0, name),
+                PrefetchedRequest::MountName { directory, name } => (TAG_MOUNT_NAME, directory, 0, name),
                 PrefetchedRequest::Link { inode: node } => (TAG_LINK, node, 0, &[][..]),
                 PrefetchedRequest::Status { inode: node } => (TAG_STATUS, node, 0, &[][..]),
                 PrefetchedRequest::Attributes { inode: node } => (TAG_ATTRIBUTES, node, 0, &[][..]),
@@ -227,7 +237,7 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
             .ok_or_else(malformed)?;
         rest = after;
         let (node, number, errno) = (head.inode.get(), head.number.get(), head.errno.get());
-        let is_named = matches!(head.tag, TAG_NAME | TAG_EXTENDED);
+        let is_named = matches!(head.tag, TAG_NAME | TAG_MOUNT_NAME | TAG_EXTENDED);
         let has_number = matches!(
             head.tag,
             TAG_OPEN | TAG_ACCESS | TAG_CHUNKS | TAG_LISTING | TAG_SOURCE
@@ -239,8 +249,14 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
             return Err(malformed());
         }
         let question = match head.tag {
-            TAG_NAME if name.contains(&b'/') || matches!(name, b"." | b"..") => return Err(malformed()),
+            TAG_NAME | TAG_MOUNT_NAME if name.contains(&b'/') || matches!(name, b"." | b"..") => {
+                return Err(malformed());
+            }
             TAG_NAME => PrefetchedRequest::Name {
+                directory: node,
+                name,
+            },
+            TAG_MOUNT_NAME => PrefetchedRequest::MountName {
                 directory: node,
                 name,
             },
@@ -325,6 +341,13 @@ mod tests {
                 },
                 Ok(b"entry"),
             ),
+            answer(
+                PrefetchedRequest::MountName {
+                    directory: 1,
+                    name: b"dev",
+                },
+                Err(Errno::ENOENT),
+            ),
             answer(PrefetchedRequest::Link { inode: 2 }, Ok(b"target")),
             answer(PrefetchedRequest::Status { inode: 3 }, Ok(b"status")),
             answer(PrefetchedRequest::Attributes { inode: 3 }, Ok(b"attributes")),
@@ -390,6 +413,10 @@ mod tests {
             let directory = 1;
             assert!(is_rejected(answer(
                 PrefetchedRequest::Name { directory, name },
+                Ok(b"")
+            )));
+            assert!(is_rejected(answer(
+                PrefetchedRequest::MountName { directory, name },
                 Ok(b"")
             )));
         }

@@ -95,6 +95,9 @@ pub struct Volume {
     pub project: Option<Project>,
 }
 
+/// The paths of a job's volumes, each with the directory at home for which the job uses it.
+pub type Claims = Vec<(OsString, Project)>;
+
 /// The directory at home for which a volume was made. Its device number is omitted, since a restart can change that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Project {
@@ -122,7 +125,7 @@ pub enum VolumeRequest {
     Remove(OsString),
     /// Records the project of each of these volumes that is empty or has none. Returns them without sizes, and the new
     /// ones without a project. The home's other volumes follow.
-    Claim(Vec<(OsString, Project)>),
+    Claim(Claims),
     /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must be empty.
     Adopt {
         target: OsString,

@@ -108,6 +108,8 @@ shortcuts! {
     OwnChanges "own-changes",
     /// Home sends replies to the requests of a program's earlier runs, or to those for its libraries.
     Programs "prefetch-programs",
+    /// Home sends the paths to the sandbox's mount points, and to a job's volumes.
+    Mounts "prefetch-mounts",
     /// Home sends the path to a job's working directory.
     WorkingDirectory "prefetch-working-directory",
     /// Home sends a contained job the files that have changed since the previous one.

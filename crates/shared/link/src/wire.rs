@@ -151,6 +151,8 @@ pub struct Welcome {
     /// How many of home's file systems the node can show to guests with distinct device numbers (`st_dev`).
     /// This is at least 1, for the root file system.
     pub file_systems: u32,
+    /// The absolute paths on which the sandbox mounts the node's own files. Home sends their lookups before any reply.
+    pub mount_paths: Vec<String>,
     /// How the node treats an outage.
     pub outage: crate::outage::OutageTerms,
     /// The RPC interfaces that the node offers.

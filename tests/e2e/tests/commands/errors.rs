@@ -146,6 +146,7 @@ fn peer_of_another_version() {
             finds_copies: false,
             direct: Vec::new(),
             file_systems: 1,
+            mount_paths: Vec::new(),
             outage: Default::default(),
             interfaces: vec![],
         };

@@ -15,6 +15,7 @@ mod large_trees;
 mod locks;
 mod prefetch;
 mod round_trips;
+mod starts;
 
 fn main() -> std::process::ExitCode {
     let mut runner = afield_e2e::runner();

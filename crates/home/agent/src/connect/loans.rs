@@ -161,9 +161,16 @@ impl Connections {
         self.tell_main_thread(MainRequest::ViewInUse);
 
         let is_connected = session.outages.contact().is_connected();
+        let send_paths = || {
+            let sent = session
+                .files
+                .prefetch()
+                .for_mounts(&view.resources.directories, &[]);
+            session.guests.end_on_error(sent);
+        };
         let renewal = session
             .export
-            .renew_loan(view, || is_vacant(session), is_connected);
+            .renew_loan(view, || is_vacant(session), is_connected, send_paths);
         renewal.unwrap_or_else(|error| {
             tracing::debug!(node = session.link.name(), "cannot renew the loan: {error}");
             false

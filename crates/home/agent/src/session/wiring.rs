@@ -1,9 +1,12 @@
 //! Builds the parts of a session from the bottom up.
 
-use std::path::Path;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 
+use afield_dial::mounts::MountSnapshot;
 use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
 use afield_file_service::files::FileService;
@@ -11,6 +14,7 @@ use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_hub::EventQueue;
 use afield_link::shared_reader::SharedReader;
 use afield_link::shortcuts::Shortcut;
+use afield_link::wire::Welcome;
 use afield_linux::Pid;
 use afield_proto::runtime::RuntimeDir;
 use afield_streams::table::Streams;
@@ -66,6 +70,7 @@ impl Session {
             announced_mounts,
         } = connection;
         let link = Arc::new(NodeLink::new(name, embedded_pid, writer, welcome, skew)?);
+        let mount_points = mount_points(link.welcome(), &announced_mounts);
         let (poller, deputies) = (Poller::new()?, Arc::default());
 
         // File contents travel in frames, whose buffers are worth reusing.
@@ -142,6 +147,10 @@ impl Session {
         if budget.disabled != Default::default() {
             link.node().disable_shortcuts(budget.disabled)?;
         }
+        // No request has been read yet, so these precede the reply for which the sandbox's init waits first.
+        files
+            .prefetch()
+            .for_mounts(&export.resources().directories, &mount_points)?;
 
         Ok(Self {
             link,
@@ -158,6 +167,17 @@ impl Session {
             rest: Default::default(),
         })
     }
+}
+
+/// Lists the paths on which a new sandbox mounts the node's own files, or one of home's file systems.
+fn mount_points(welcome: &Welcome, announced: &MountSnapshot) -> Vec<PathBuf> {
+    let separate = announced
+        .points()
+        .into_iter()
+        .filter(|point| point.file_system < welcome.file_systems);
+    let own = welcome.mount_paths.iter().map(PathBuf::from);
+    own.chain(separate.map(|point| OsString::from_vec(point.path).into()))
+        .collect()
 }
 
 fn file_options(

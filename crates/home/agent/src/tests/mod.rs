@@ -152,7 +152,7 @@ impl Asked for RecordedCalls {
         load(Answer<Load>);
         devices(Vec<String>, Answer<afield_link::devices::Inventory>);
         renew_loan(Answer<bool>);
-        replace_volumes(Vec<afield_link::resources::NodeDirectory>, Answer<bool>);
+        replace_volumes(Vec<afield_link::resources::NodeDirectory>, afield_link::resources::Claims, Answer<Option<Result<Vec<afield_link::resources::Volume>, String>>>);
         volumes(afield_link::resources::VolumeRequest, Answer<Result<Vec<afield_link::resources::Volume>, String>>);
         copy(afield_link::copies::CopyRequest, Answer<Result<afield_link::copies::CopyReply, String>>);
         list_at_exit(Pid, Vec<afield_link::copies::Selection>);
@@ -271,6 +271,7 @@ impl Node {
             finds_copies: false,
             direct: Vec::new(),
             file_systems: 1,
+            mount_paths: Vec::new(),
             outage: Default::default(),
             interfaces: vec![NODE_INTERFACE.offer()],
         };

@@ -3,7 +3,8 @@
 //! Each file system has its own FUSE connection. Home's mount points appear as entries in that connection's
 //! root directory ([`afield_fuse_server::mount_points`]), and are bind-mounted into place from there.
 //!
-//! Each component of a path takes a round trip, so threads create the mounts concurrently, before any guest starts. A separate
+//! Home sends the lookups for all this with its answer to the greeting. Where it cannot, as under `--audit`, or has to invalidate them,
+//! each component of a path takes a round trip. Threads therefore create the mounts concurrently, before any guest starts. A separate
 //! process mounts the file systems that may hang, such as NFS. Sandbox setup waits at most one second for
 //! that process.
 

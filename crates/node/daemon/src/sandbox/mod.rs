@@ -261,6 +261,11 @@ impl Sandbox {
         Arc::clone(&self.loan.lock())
     }
 
+    /// Returns the value of [`Welcome::mount_paths`](afield_link::wire::Welcome::mount_paths).
+    pub fn mount_paths(&self) -> Vec<String> {
+        mounts::own_paths(self.contained.as_ref())
+    }
+
     /// Waits until the sandbox's init process has mounted all of the sandbox's file systems. Mounting
     /// requires the FUSE server to be running.
     pub fn wait_until_mounted(&mut self, tree: &Tree) -> Result<MountIds, SandboxError> {

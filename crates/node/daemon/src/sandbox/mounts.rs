@@ -6,7 +6,6 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
-use std::sync::OnceLock;
 
 use afield_fuse_device::HIDDEN_PROC;
 use afield_fuse_device::HIDDEN_ROOTS;
@@ -39,7 +38,7 @@ const SELINUX: &str = "/sys/fs/selinux";
 
 /// The usual mount point for cgroups. The FUSE server caches the entries that lead to it once init has looked it
 /// up, which init would not do on a kernel that cannot recreate home's mounts.
-const CGROUPS: &str = "sys/fs/cgroup";
+const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// Maximum number of threads that create the sandbox's mounts.
 const MOUNTERS_MAX: usize = 64;
@@ -169,49 +168,24 @@ pub(super) fn complete(hello: &Hello, contained: Option<&Terms>) -> Result<Sandb
     mount(c"proc", &c_string(own.clone())?, c"proc", strict, c"").step("mount /proc")?;
     // A new guest cannot start while a thread has its pid, and moved guests keep their thread IDs.
     afield_guests::pid_max::start_high(&own, RandomState::new().build_hasher().finish());
-    let facts = NODE_FACTS.map(|name| (format!("{own}/{name}"), format!("proc/{name}")));
-    let directories = NODE_DIRECTORIES.map(|path| {
-        // These contents depend on the namespaces, so use the sandbox's own `/proc`.
-        let source = match path.strip_prefix("/proc/") {
-            Some(name) => format!("{own}/{name}"),
-            None => path.to_owned(),
-        };
-        (source, path[1..].to_owned())
-    });
-    let devices = OWN_DEVICES.map(|name| (format!("/dev/{name}"), format!("dev/{name}")));
-    let for_jobs = contained.iter().flat_map(|terms| {
-        ["dev/tty"]
-            .into_iter()
-            .chain(terms.has_account.then_some(CGROUPS))
-    });
-    let for_jobs = for_jobs.map(|path| (format!("/{path}"), path.to_owned()));
-    let places = facts
-        .into_iter()
-        .chain(directories)
-        .chain(devices)
-        .chain(for_jobs);
-    let (sources, targets): (Vec<String>, Vec<String>) = places.unzip();
-    let covered = contained
-        .iter()
-        .flat_map(|_| afield_contain::MOUNT_POINTS.map(|path| &path[1..]));
-    let paths: Vec<&str> = targets
-        .iter()
-        .map(String::as_str)
-        .chain([CGROUPS])
-        .chain(covered)
-        .collect();
+
+    // This waits for home, whose reply follows the lookups that it sends ahead.
+    std::env::set_current_dir(ROOT).step("chdir to the new root")?;
+    let paths = own_paths(contained);
+    let paths: Vec<&str> = paths.iter().map(|path| &path[1..]).collect();
     filesystems::mount_all(&hello.mounts, &paths, &root, &roots, MOUNTERS_MAX)?;
 
-    // Some entries expire soon, or lie on mounts that may hang. Entering the root takes a round trip too.
-    let entered = OnceLock::new();
-    filesystems::for_each(paths.len() + 1, MOUNTERS_MAX, |index| match paths.get(index) {
-        Some(path) => filesystems::warm_dentries(path, &root),
-        None => _ = entered.get_or_init(|| std::env::set_current_dir(ROOT)),
+    // Some entries expire soon, or lie on mounts that may hang.
+    filesystems::for_each(paths.len(), MOUNTERS_MAX, |index| {
+        filesystems::warm_dentries(paths[index], &root)
     });
-    entered.into_inner().transpose().step("chdir to the new root")?;
 
-    for (source, target) in sources.iter().zip(&targets) {
-        bind(source, &format!("{ROOT}/{target}"))?;
+    for path in bound_paths(contained) {
+        // The contents of `/proc` depend on the namespaces, so use the sandbox's own.
+        let source = path
+            .strip_prefix("/proc/")
+            .map_or(path.clone(), |name| format!("{own}/{name}"));
+        bind(&source, &format!("{ROOT}{path}"))?;
     }
     if hello
         .mounts
@@ -232,6 +206,28 @@ pub(super) fn complete(hello: &Hello, contained: Option<&Terms>) -> Result<Sandb
     }
     pivot_here().step("pivot_root")?;
     Ok(SandboxDirectories { hidden, roots, root })
+}
+
+/// Lists the absolute paths at which the sandbox shows the node's files.
+fn bound_paths(contained: Option<&Terms>) -> Vec<String> {
+    let mut paths = NODE_FACTS.map(|name| format!("/proc/{name}")).to_vec();
+    paths.extend(NODE_DIRECTORIES.map(str::to_owned));
+    paths.extend(OWN_DEVICES.map(|name| format!("/dev/{name}")));
+    if let Some(terms) = contained {
+        paths.push("/dev/tty".to_owned());
+        paths.extend(terms.has_account.then(|| CGROUPS.to_owned()));
+    }
+    paths
+}
+
+/// Lists the absolute paths that init looks up, apart from home's mount points and the paths of a loan.
+pub(super) fn own_paths(contained: Option<&Terms>) -> Vec<String> {
+    let mut paths = bound_paths(contained);
+    paths.push(CGROUPS.to_owned());
+    if contained.is_some() {
+        paths.extend(afield_contain::MOUNT_POINTS.map(str::to_owned));
+    }
+    paths
 }
 
 /// Returns the IDs of the sandbox's FUSE mounts in a `mountinfo` listing.

@@ -40,6 +40,8 @@ const EXPIRY_TICKS: u64 = 30;
 pub enum PrefetchKey {
     /// A lookup of a name in a directory.
     Name(u64, Box<[u8]>),
+    /// The same by the process that makes the sandbox's mounts. Its reply is used more than once.
+    MountName(u64, Box<[u8]>),
     /// A FUSE `STATX` request for this inode.
     Status(u64),
     /// A request for an inode's attributes.
@@ -67,6 +69,9 @@ impl PrefetchKey {
     pub fn from_wire(question: &prefetch::PrefetchedRequest<'_>) -> Self {
         match *question {
             prefetch::PrefetchedRequest::Name { directory, name } => Self::Name(directory, name.into()),
+            prefetch::PrefetchedRequest::MountName { directory, name } => {
+                Self::MountName(directory, name.into())
+            }
             prefetch::PrefetchedRequest::Link { inode } => Self::Link(inode),
             prefetch::PrefetchedRequest::Open {
                 inode,
@@ -115,6 +120,7 @@ impl PrefetchKey {
     pub fn inode(&self) -> u64 {
         match self {
             Self::Name(inode, _)
+            | Self::MountName(inode, _)
             | Self::Link(inode)
             | Self::Status(inode)
             | Self::Attributes(inode)
@@ -127,7 +133,7 @@ impl PrefetchKey {
     fn bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
-                Self::Name(_, name) => name.len(),
+                Self::Name(_, name) | Self::MountName(_, name) => name.len(),
                 _ => 0,
             }
     }
@@ -140,6 +146,8 @@ pub enum HomeResource {
     Nothing,
     /// A FUSE lookup reference to this inode. Home took the reference when it answered a lookup in advance.
     Inode(u64),
+    /// Such a reference after the kernel has taken it over. Nothing is left to release.
+    Taken(u64),
     /// A file or directory that home holds open for a prefetched reply.
     Open {
         /// The FUSE file handle that home allocated when it opened the file in advance.
@@ -154,7 +162,7 @@ pub enum HomeResource {
 impl HomeResource {
     fn inode(self) -> Option<u64> {
         match self {
-            Self::Inode(inode) => Some(inode),
+            Self::Inode(inode) | Self::Taken(inode) => Some(inode),
             _ => None,
         }
     }
@@ -207,7 +215,7 @@ impl CacheEntry {
     /// cached lookups.
     fn inodes(&self) -> HashSet<u64> {
         let mut inodes = HashSet::default();
-        if !matches!(self.question, PrefetchKey::Name(..)) {
+        if !matches!(self.question, PrefetchKey::Name(..) | PrefetchKey::MountName(..)) {
             inodes.insert(self.question.inode());
         }
         inodes.extend(self.resource.inode());
@@ -357,7 +365,7 @@ impl PrefetchCache {
         for inode in held.inodes() {
             self.by_inode.entry(inode).or_default().insert(number);
         }
-        if let PrefetchKey::Name(directory, _) = held.question {
+        if let PrefetchKey::Name(directory, _) | PrefetchKey::MountName(directory, _) = held.question {
             self.names.entry(directory).or_default().insert(number);
         }
         self.bytes += held.bytes();
@@ -372,7 +380,7 @@ impl PrefetchCache {
         for inode in held.inodes() {
             self.unindex(inode, number);
         }
-        if let PrefetchKey::Name(directory, _) = held.question
+        if let PrefetchKey::Name(directory, _) | PrefetchKey::MountName(directory, _) = held.question
             && let Some(names) = self.names.get_mut(&directory)
         {
             names.remove(&number);
@@ -438,6 +446,34 @@ impl PrefetchCache {
             Payload::Answer(answer) => Some(answer),
             Payload::Listing(_) => None,
         }
+    }
+
+    /// Returns the reply to a [`MountName`](PrefetchKey::MountName), which stays in the cache, and what it held until now.
+    pub fn use_for_mount(&mut self, directory: u64, name: &[u8]) -> Option<(Answer, HomeResource)> {
+        let number = self
+            .numbers
+            .get(&PrefetchKey::MountName(directory, name.into()))?;
+        let held = self.held.get_mut(number)?;
+        let Payload::Answer(answer) = &held.payload else {
+            return None;
+        };
+
+        let resource = held.resource;
+        held.resource = resource.inode().map_or(resource, HomeResource::Taken);
+        Some((answer.clone(), resource))
+    }
+
+    /// Drops all those replies. Returns what home must release.
+    pub fn drop_mount_names(&mut self) -> Vec<HomeResource> {
+        let for_mounts = self
+            .held
+            .iter()
+            .filter(|(_, held)| matches!(held.question, PrefetchKey::MountName(..)));
+        let numbers: Vec<u64> = for_mounts.map(|(number, _)| *number).collect();
+        numbers
+            .into_iter()
+            .flat_map(|number| self.evict(number))
+            .collect()
     }
 
     fn note_use(&mut self, inode: u64) {
@@ -555,8 +591,10 @@ impl PrefetchCache {
     /// Returns the dropped replies' inode references and file handles, which the caller must release at home.
     pub fn invalidate_name(&mut self, directory: u64, name: &[u8]) -> Vec<HomeResource> {
         let mut back = self.drop_where(directory, |question| *question != PrefetchKey::Names(directory));
-        if let Some(number) = self.numbers.get(&PrefetchKey::Name(directory, name.into())) {
-            back.extend(self.evict(*number));
+        for key in [PrefetchKey::Name, PrefetchKey::MountName] {
+            if let Some(number) = self.numbers.get(&key(directory, name.into())) {
+                back.extend(self.evict(*number));
+            }
         }
 
         let Some(number) = self.numbers.get(&PrefetchKey::Names(directory)).copied() else {

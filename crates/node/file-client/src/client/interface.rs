@@ -1,6 +1,6 @@
 //! The types of the client's inputs and outputs.
 
-use afield_abi::fuse::{Opcode, ReplyHeader};
+use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
 use afield_fuse_device::RESERVED_BITS;
 use afield_link::deferred::Scope;
 use afield_link::post_op::{self, PostOp};
@@ -60,7 +60,7 @@ pub enum CallKind {
 #[derive(Debug, Default)]
 pub struct RequestContext {
     pub caller: Option<Caller>,
-    /// The caller is making the sandbox's mounts. Its lookups are recorded, so their replies must come from home.
+    /// The caller is making the sandbox's mounts. Its lookups are recorded, and use only replies that home has meant for it.
     pub is_mounter: bool,
     /// The first mounts are not complete.
     pub is_building: bool,
@@ -94,6 +94,8 @@ pub enum Event {
     },
     /// Serve this request of the kernel again.
     Retry(Vec<u8>),
+    /// Take note of this entry as if home had just replied with it. The reply for the kernel follows.
+    FoundForMount(Awaited, EntryReply),
     Load(Load),
     Digest(Digest),
     /// Add these chunks to the disk cache.

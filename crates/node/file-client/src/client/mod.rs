@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
 //! | [`answers`], [`opens`], [`locking`], [`file_systems`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
+//! | [`mounting`] | the lookups of the sandbox's init |
 //! | [`delegation`] | what the node answers about held files, and their return |
 //! | [`leased`] | the locks and opens of the files that the user has named |
 //! | [`predictions`], [`listings`] | their attributes and entries while changes are on their way |
@@ -24,6 +25,7 @@ mod interface;
 mod leased;
 mod listings;
 mod locking;
+mod mounting;
 mod opens;
 mod outage;
 mod outbox;
@@ -137,6 +139,8 @@ pub struct Client {
     written_elsewhere: BTreeSet<(u64, u64)>,
     /// The directory and name under which each inode was found while the sandbox's mounts were made.
     mount_entries: HashMap<u64, (u64, Box<[u8]>)>,
+    /// Whether the sandbox's first mounts are complete.
+    has_mounted: bool,
     /// For each thread and inode, how many names the file had lost to other processes at the thread's last lookup.
     lost_names: HashMap<(afield_linux::Pid, u64), u64>,
 
@@ -179,6 +183,7 @@ impl Client {
             readers: HashSet::default(),
             written_elsewhere: BTreeSet::new(),
             mount_entries: HashMap::default(),
+            has_mounted: false,
             lost_names: HashMap::default(),
             outbox: VecDeque::new(),
             events: Vec::new(),

@@ -134,7 +134,7 @@ impl Client {
         let mut forgets = Vec::new();
         for resource in resources {
             match resource {
-                HomeResource::Nothing => {}
+                HomeResource::Nothing | HomeResource::Taken(_) => {}
                 HomeResource::Inode(inode) => forgets.push(ForgetOne { inode, lookups: 1 }),
                 HomeResource::Open {
                     handle,

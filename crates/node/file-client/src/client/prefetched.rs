@@ -172,7 +172,14 @@ impl Client {
             }
         };
         self.count_prefetched();
+        self.complete_prefetched(exchange, answer)
+    }
 
+    pub(super) fn complete_prefetched(
+        &mut self,
+        exchange: &mut Exchange<'_, '_>,
+        answer: Answer,
+    ) -> Option<Step> {
         let unique = exchange.unique();
         let bytes = answer.map_or_else(
             |errno| error_reply(unique, errno),
@@ -209,11 +216,13 @@ fn checked(
     }
 
     match (question, result) {
-        (PrefetchKey::Name(..), Ok(body)) => {
+        (PrefetchKey::Name(..) | PrefetchKey::MountName(..), Ok(body)) => {
             let entry = EntryReply::read_from_bytes(body).map_err(|_| malformed())?;
             let lasts = entry.entry_valid == FOREVER_SECONDS
                 && (entry.inode == 0 || entry.attributes_valid == FOREVER_SECONDS);
-            if !lasts || entry.inode & RESERVED_BITS != 0 || is_special(entry.attributes.mode) {
+            let is_usable =
+                lasts && !is_special(entry.attributes.mode) || matches!(question, PrefetchKey::MountName(..));
+            if !is_usable || entry.inode & RESERVED_BITS != 0 {
                 return Err(malformed());
             }
             let brought = match entry.inode {
@@ -221,6 +230,9 @@ fn checked(
                 inode => HomeResource::Inode(inode),
             };
             Ok((Ok(body.to_vec()), brought))
+        }
+        (PrefetchKey::MountName(..), Err(errno @ (Errno::ENOENT | Errno::EACCES))) => {
+            Ok((Err(errno), HomeResource::Nothing))
         }
         (PrefetchKey::Link(_), Ok(body)) if (1..=LINK_BYTES_MAX).contains(&body.len()) => {
             Ok((Ok(body.to_vec()), HomeResource::Nothing))

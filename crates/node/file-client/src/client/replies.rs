@@ -88,6 +88,9 @@ impl Client {
                 if request.opcode == Opcode::Open {
                     self.reload_contents(request.inode, reply.body());
                 }
+                if !passing {
+                    self.keep_for_mounts(&request, &mut reply);
+                }
                 self.complete(*request, reply, passing)?;
             }
             Some(Entry::Deferred(request)) => self.confirm_deferred(&request, &reply, passing),

@@ -158,6 +158,7 @@ const STAGES: &[Stage] = {
         shortcut(S::UnlockBehind, &[Flush], Client::unlock_by_close),
         always(&[Read], Client::fill_mapped_pages),
         always(&[], Client::choose_purpose),
+        always(&[Lookup], Client::look_up_for_mount),
         always(&[], Client::use_prefetched),
         always(&[Open], Client::open_with_lease),
         always(&[Create], Client::note_journal),

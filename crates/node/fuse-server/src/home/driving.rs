@@ -202,6 +202,7 @@ fn carry_out(server: &Arc<FuseServer>, event: Event, has_failed: bool) {
         (Event::Retry(mut request), _) => {
             server.with_memory(Box::new(move |server| serve_again(server, &mut request)))
         }
+        (Event::FoundForMount(lookup, entry), _) => super::replies::found_for_mount(server, lookup, entry),
         (Event::Load(load), Some(disk)) => disk.load(load),
         (Event::Digest(digest), Some(disk)) => disk.digest(digest),
         (Event::Save(chunks), Some(disk)) => disk.save(chunks),

@@ -331,6 +331,11 @@ pub fn return_leases(server: &Arc<FuseServer>, job: Pid) {
     }
 }
 
+/// Records that init has made the mounts for which home has sent lookups, or has given up.
+pub fn end_mounts(server: &Arc<FuseServer>) {
+    step(server, Sending::Later, Client::handle_mounted);
+}
+
 /// Fails all unanswered requests once the link is gone.
 pub fn disconnect(server: &Arc<FuseServer>) {
     step(server, Sending::Later, Client::handle_disconnect);

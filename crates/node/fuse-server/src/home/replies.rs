@@ -32,6 +32,10 @@ impl Note {
             .or_else(|| cgroup::sought_by(request).map(|(_, file)| Self::LimitFile(file)))?;
         Some(Box::new(note))
     }
+
+    fn take_from(awaited: &mut Awaited) -> Option<Self> {
+        awaited.note.take()?.downcast().ok().map(|note| *note)
+    }
 }
 
 /// Handles home's reply to the FUSE request `unique`.
@@ -51,11 +55,7 @@ pub fn replied(server: &Arc<FuseServer>, unique: u64, payload: Vec<u8>) -> Resul
 
 fn edit(server: &Arc<FuseServer>, mut awaited: Awaited, reply: &mut HomeReply) -> Result<(), WireError> {
     let limit_files = &server.home.limit_files;
-    let note = awaited
-        .note
-        .take()
-        .and_then(|note| note.downcast().ok())
-        .map(|note| *note);
+    let note = Note::take_from(&mut awaited);
     match (awaited.opcode, reply.error, note) {
         (Opcode::Lookup, 0, note) => {
             let entry = EntryReply::mut_from_prefix(reply.body()).ok();
@@ -84,6 +84,12 @@ fn edit(server: &Arc<FuseServer>, mut awaited: Awaited, reply: &mut HomeReply) -
         _ => {}
     }
     Ok(())
+}
+
+/// Records what the node has to know of an entry that home has sent ahead of the `lookup` for a mount.
+pub(super) fn found_for_mount(server: &Arc<FuseServer>, mut lookup: Awaited, mut entry: EntryReply) {
+    let note = Note::take_from(&mut lookup);
+    edit_entry(server, &lookup, note, &mut entry);
 }
 
 fn edit_entry(server: &Arc<FuseServer>, awaited: &Awaited, note: Option<Note>, entry: &mut EntryReply) {

@@ -13,7 +13,9 @@ use afield_link::carrier::Carrier;
 use afield_link::control::{HOME_INTERFACE, HomeClient, NODE_INTERFACE};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::preamble::{Answer, PREAMBLE_BYTES, SessionId};
+use afield_link::prefetch::{self, Item, PrefetchedRequest};
 use afield_link::secure::{self, Identity, SecureStream};
+use afield_link::shortcuts::Shortcut;
 use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{
     self, Buffer, CallHeader, HandleHeader, HandleOp, Hello, InitialState, NODE_HANDLE, Spawn, SpawnError,
@@ -42,12 +44,14 @@ pub struct TestNode {
     pub spawn: Option<Spawn>,
     /// The concatenated payloads of all frames from home, including prefetched replies and invalidations.
     pub received: Vec<u8>,
+    /// The names that home has sent ahead for the sandbox's mounts, if it has found them.
+    pub mount_names: Vec<String>,
     last_id: u64,
 }
 
 impl TestNode {
     /// Accepts a connection from home and completes the handshake, acting as a node with the key `identity`.
-    pub fn accept(listener: &TcpListener, identity: &Identity) -> Self {
+    pub fn accept(listener: &TcpListener, identity: &Identity, mount_paths: Vec<String>) -> Self {
         set_socket_timeout(listener, Timeout::Recv, Some(TIMEOUT)).unwrap();
         let (mut socket, _) = listener.accept().unwrap();
         socket.set_nodelay(true).unwrap();
@@ -75,6 +79,7 @@ impl TestNode {
             finds_copies: false,
             direct: Vec::new(),
             file_systems: 1,
+            mount_paths,
             outage: Default::default(),
             interfaces: vec![NODE_INTERFACE.offer()],
             kernel: String::new(),
@@ -101,6 +106,7 @@ impl TestNode {
             pid: 0,
             spawn: None,
             received: Vec::new(),
+            mount_names: Vec::new(),
             last_id: 0,
         }
     }
@@ -143,6 +149,18 @@ impl TestNode {
     fn receive(&mut self) -> (Frame, Option<Execution>) {
         let frame = self.reader.read_frame().unwrap();
         self.received.extend(&frame.payload);
+        if (frame.kind, frame.id) == (Kind::Prefetch, Shortcut::Mounts as u64) {
+            for item in prefetch::decode(&frame.payload).unwrap() {
+                if let Item::Answer {
+                    request: PrefetchedRequest::MountName { name, .. },
+                    result: Ok(entry),
+                } = item
+                    && u64::read_from_prefix(entry).unwrap().0 != 0
+                {
+                    self.mount_names.push(String::from_utf8_lossy(name).into_owned());
+                }
+            }
+        }
         let call = (frame.kind == Kind::Control).then(|| self.calls.receive(&frame.payload).unwrap());
         (frame, call.flatten())
     }

@@ -36,6 +36,14 @@ use link::{Reply, TestNode, answer_start};
 /// and as a hidden file's name.
 const SECRET: &str = "not-for-the-node";
 
+/// The paths for which the node's greeting asks. Only the first is within the grant.
+const MOUNT_PATHS: [&str; 4] = [
+    "home/shared/one",
+    "home/private/file",
+    "work/sub/key",
+    "home/shared/../private/stream",
+];
+
 /// A test fixture in which a real home runs a job on a mock node. A restricted node may write `work` and read
 /// `home/shared`; `home/private` and `work/sub/key` are hidden from it.
 struct Scene {
@@ -102,8 +110,9 @@ chmod +x script ~/private/file"##
             timeout: Duration::from_secs(120),
             ..arena.afield(&[&["run", "--on", "node"], command].concat())
         });
+        let mount_paths = MOUNT_PATHS.map(|path| base.join(path).display().to_string());
         Self {
-            node: TestNode::accept(&listener, &identity),
+            node: TestNode::accept(&listener, &identity, mount_paths.into()),
             job,
             bystander,
             server,
@@ -540,6 +549,20 @@ fn no_kind_of_request_reaches_outside_the_grant() {
     assert!(!scene.has_received_secret());
     scene.node.home.farewell("done".to_owned()).unwrap();
     scene.finish(125);
+}
+
+#[test]
+fn lookups_for_mounts_stay_within_the_grant() {
+    for (restrict, expected) in [(false, &["one", "file", "key"][..]), (true, &["one"])] {
+        let mut scene = Scene::new(restrict);
+        let is_last = |name: &String| MOUNT_PATHS.iter().any(|path| path.ends_with(&format!("/{name}")));
+        scene.node.mount_names.retain(is_last);
+        assert_eq!(scene.node.mount_names, expected);
+
+        let pid = afield_linux::Pid::new(scene.node.pid);
+        scene.node.home.exit(pid, 0, Default::default()).unwrap();
+        scene.finish(0);
+    }
 }
 
 #[test]

@@ -94,6 +94,7 @@ fn welcome() -> Vec<u8> {
         finds_copies: false,
         direct: Vec::new(),
         file_systems: 1,
+        mount_paths: Vec::new(),
         outage: Default::default(),
         interfaces: vec![NODE_INTERFACE.offer()],
     };

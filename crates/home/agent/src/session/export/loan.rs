@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use afield_link::resources::NodeResources;
+use afield_link::resources::{Claims, NodeResources, Volume};
 use afield_rpc::CallError;
 use afield_sync::{Mutex, rank};
 use afield_view::View;
@@ -10,6 +10,7 @@ use afield_view::View;
 use super::Export;
 use super::node_directories::Stamp;
 use super::unused_volumes::UnusedVolumes;
+use super::volume_projects::claims_of;
 
 #[derive(Debug, Default)]
 pub(crate) struct Loan {
@@ -26,7 +27,12 @@ struct State {
     stamp: Option<Stamp>,
     /// Set once the volumes are known to belong to the directories in `stamp`.
     owns_volumes: bool,
+    /// The claims that went with the volumes' replacement, until a job reports their result.
+    claimed: Option<Claimed>,
 }
+
+/// Claims of volumes, and the node's answer.
+pub(super) type Claimed = (Claims, Result<Vec<Volume>, String>);
 
 impl State {
     fn new(view: &View) -> Self {
@@ -34,6 +40,7 @@ impl State {
             resources: Arc::new(view.resources.clone()),
             stamp: Some(Stamp::of(view)),
             owns_volumes: false,
+            claimed: None,
         }
     }
 }
@@ -57,6 +64,10 @@ impl Loan {
         self.state.lock().owns_volumes
     }
 
+    pub(super) fn take_claimed(&self) -> Option<Claimed> {
+        self.state.lock().claimed.take()
+    }
+
     pub(super) fn set_owns_volumes(&self, owns_volumes: bool) {
         self.state.lock().owns_volumes = owns_volumes;
     }
@@ -66,7 +77,7 @@ impl Export {
     /// Reserves the devices and directories of a job's `view` in this session. Returns false if the job needs a new one.
     ///
     /// If the session has other volumes, or home has replaced a directory above one, they are replaced, provided that
-    /// the session `is_vacant`.
+    /// the session `is_vacant`. `send_paths` is called just before that.
     ///
     /// A session with running jobs has not returned its loan. If its node is silent, as after a change of network, a contained job
     /// therefore stays, and waits for the link as they do. A new session would give it a second container beside theirs.
@@ -75,6 +86,7 @@ impl Export {
         view: &View,
         is_vacant: impl Fn() -> bool,
         is_connected: bool,
+        send_paths: impl FnOnce(),
     ) -> Result<bool, CallError> {
         let (loan, node) = (self.confinement.loan(), self.link.node());
         let _renewing = loan.renewing.lock();
@@ -95,10 +107,18 @@ impl Export {
         }
 
         loan.state.lock().stamp = None;
-        let is_replaced = node.replace_volumes(view.resources.directories.clone())?;
-        if is_replaced {
-            *loan.state.lock() = wanted;
-        }
-        Ok(is_replaced)
+        // After a failure, the job tries again, and tells the user.
+        let claims = claims_of(&view.resources).ok();
+        send_paths();
+        let volumes = view.resources.directories.clone();
+        let Some(answer) = node.replace_volumes(volumes, claims.clone().unwrap_or_default())? else {
+            return Ok(false);
+        };
+
+        *loan.state.lock() = State {
+            claimed: claims.map(|claims| (claims, answer)),
+            ..wanted
+        };
+        Ok(true)
     }
 }

@@ -1,7 +1,7 @@
 //! Tells a starting job which of its volumes are new, were made for another directory, or have outlasted home's.
 //!
-//! A session's volumes are mounted again once a directory above one has been replaced, so only the first job after that,
-//! or after home's directory was removed or emptied, waits for the node.
+//! A session's volumes are mounted again once a directory above one has been replaced, and the node then answers this too. So
+//! only a session's first job waits for the node, and the first after home's directory was removed or emptied.
 //!
 //! A volume records the inode number and birth time of its project, or else of the directory above it. Without birth times, as on
 //! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use afield_confine::copies::{Cleaning, note_directory};
-use afield_link::resources::{Project, Volume, VolumeRequest};
+use afield_link::resources::{Claims, NodeResources, Project, Volume, VolumeRequest};
 use afield_link::wire::presentable;
 use afield_text::{printable, shell_word, shown_path};
 use afield_view::View;
@@ -53,13 +53,9 @@ impl Export {
     }
 
     fn claim_volumes(&self, history: &NoticeHistory) -> io::Result<Vec<String>> {
-        let (loan, resources) = (self.confinement.loan(), self.resources());
-        let claims = resources
-            .directories
-            .iter()
-            .filter(|directory| directory.source.is_none())
-            .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
-            .collect::<io::Result<Vec<_>>>()?;
+        let loan = self.confinement.loan();
+        let (claims, answer) = loan.take_claimed().unzip();
+        let claims = claims.map_or_else(|| claims_of(&self.resources()), Ok)?;
         let targets = claims.iter().map(|(target, _)| target);
         let cleaned: Vec<_> = targets
             .filter_map(|target| {
@@ -69,11 +65,17 @@ impl Export {
                 ))
             })
             .collect();
-        if claims.is_empty() || loan.owns_volumes() && cleaned.is_empty() {
+        if claims.is_empty() || answer.is_none() && loan.owns_volumes() && cleaned.is_empty() {
             return Ok(Vec::new());
         }
 
-        let answer = self.link.node().volumes(VolumeRequest::Claim(claims.clone()));
+        if answer.is_none() {
+            tracing::debug!("a job waits for the claim of its volumes");
+        }
+        let answer = answer.map_or_else(
+            || self.link.node().volumes(VolumeRequest::Claim(claims.clone())),
+            Ok,
+        );
         let volumes = answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
 
         let (mut warnings, mut news) = (Vec::new(), Vec::new());
@@ -128,6 +130,16 @@ impl Export {
         }
         Ok(())
     }
+}
+
+pub(super) fn claims_of(resources: &NodeResources) -> io::Result<Claims> {
+    let volumes = resources
+        .directories
+        .iter()
+        .filter(|directory| directory.source.is_none());
+    volumes
+        .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
+        .collect()
 }
 
 fn not_cleaned(target: &Path, cleaning: Cleaning, node: &str) -> String {

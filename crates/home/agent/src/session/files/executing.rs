@@ -196,7 +196,8 @@ impl FileRequests {
 /// the reply. A daemon's wait also counts for the jobs that it may be serving.
 fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, reply: &[u8]) {
     let Some(deputy) = deputies.get(requester_pid(&request.payload)) else {
-        return;
+        let path = || files.tree.path_of_request(&request.payload);
+        return tracing::trace!(opcode = ?opcode_of(request), path = ?path(), "a request of no guest");
     };
     if let Some(FileTrip { cause, operation }) = cause_of_file(files, &request.payload, reply) {
         let bytes = request.payload.len() + reply.len();

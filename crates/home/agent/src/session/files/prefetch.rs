@@ -2,12 +2,13 @@
 //! requests and sends the replies in advance.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use afield_file_service::files::prefetch::{PrefetchBatch, Prefetcher};
 use afield_link::frame::Kind;
 use afield_link::piggyback::ReplyContext;
+use afield_link::resources::NodeDirectory;
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::Spawn;
 
@@ -64,6 +65,21 @@ impl Prefetch {
     /// Records a request that home has executed in order.
     pub(super) fn note_ordered_request(&self, request: &[u8]) {
         self.prefetcher.note_removal(request);
+    }
+
+    /// Prefetches what the sandbox looks up to mount the node's `directories`, and to mount something on `points`. Call after
+    /// taking the directories' [stamp](crate::session::export::node_directories::Stamp).
+    pub(crate) fn for_mounts(
+        &self,
+        directories: &[NodeDirectory],
+        points: &[PathBuf],
+    ) -> Result<(), SessionError> {
+        // The mount point itself is the node's.
+        let parents = directories.iter().filter_map(|it| it.target().parent());
+        let send = |answers: PrefetchBatch| self.send_batch(&answers);
+        Ok(self
+            .prefetcher
+            .prefetch_mounts(parents, points.iter().map(PathBuf::as_path), send)?)
     }
 
     /// Prefetches the files that a node needs to start a job's program. Returns a tracker initialized with that

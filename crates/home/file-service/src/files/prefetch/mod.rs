@@ -2,7 +2,7 @@
 //!
 //! Home executes each predicted request like a real one, with the file server's credentials. Lookup counts
 //! therefore rise, file handles are opened, and cacheable inodes are watched for changes. The node releases
-//! what it does not use. Only replies that stay valid until invalidated are sent.
+//! what it does not use. Only replies that stay valid until invalidated are sent for guests.
 //!
 //! A node normally gets no invalidations for its own changes to files. But a change made while home prepares
 //! replies could make them stale, so home then follows those replies with invalidations.
@@ -12,6 +12,7 @@
 //! * Executing a program prefetches what that program requested in earlier runs on any node. The requests,
 //!   but not their results, are saved in the file `files.asked`. On a first run, home prefetches the ELF
 //!   interpreter, the libraries and `ld.so.cache`.
+//! * Opening a session, or giving it other volumes, prefetches the paths on which the sandbox `mounts` something.
 //! * Starting a job prefetches the path to its working directory. A contained job also gets the `edits` since the last one.
 //! * Looking up a symlink prefetches its target and the path to the target.
 //! * Listing a directory prefetches the targets of its symlinks, unless reading them would update their
@@ -35,6 +36,7 @@
 
 mod edits;
 mod lookups;
+mod mounts;
 mod order;
 mod own_process;
 mod packages;

@@ -84,6 +84,38 @@ fn changes_discard_prefetched_replies() {
 }
 
 #[test]
+fn a_lookup_for_mounts_is_reused_until_it_changes() {
+    let fill = || {
+        let mut cache = PrefetchCache::default();
+        cache.hold(
+            PrefetchKey::MountName(1, b"a"[..].into()),
+            Ok(vec![1]),
+            HomeResource::Inode(7),
+        );
+        cache
+    };
+    let mut cache = fill();
+    assert_eq!(cache.take(&name(1, "a")), None);
+    assert_eq!(cache.drop_mount_names(), [HomeResource::Inode(7)]);
+    assert_eq!(cache.use_for_mount(1, b"a"), None);
+
+    let (directory, name) = (1, &b"a"[..]);
+    for change in [
+        Change::Name { directory, name },
+        Change::Attributes { inode: 1 },
+        Change::Attributes { inode: 7 },
+        Change::Everything,
+    ] {
+        let mut cache = fill();
+        for resource in [HomeResource::Inode(7), HomeResource::Taken(7)] {
+            assert_eq!(cache.use_for_mount(1, b"a"), Some((Ok(vec![1]), resource)));
+        }
+        assert_eq!(cache.changed(&change), [HomeResource::Taken(7)]);
+        assert_eq!(cache.use_for_mount(1, b"a"), None);
+    }
+}
+
+#[test]
 fn the_names_of_a_listed_directory_last_until_they_change() {
     let mut cache = PrefetchCache::default();
     for directory in [1, 2] {
@@ -158,7 +190,7 @@ impl Home {
     fn give(&mut self, seed: u64, back: Vec<HomeResource>) {
         for brought in back {
             match brought {
-                HomeResource::Nothing => {}
+                HomeResource::Nothing | HomeResource::Taken(_) => {}
                 HomeResource::Inode(inode) => {
                     let count = self.counted.entry(inode).or_default();
                     *count -= 1;
