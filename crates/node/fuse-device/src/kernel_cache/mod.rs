@@ -160,6 +160,13 @@ impl KernelCache {
         true
     }
 
+    /// Records that the node has answered the latest [counted](Self::count) lookup of `inode` without asking home.
+    pub fn recount_as_own(&mut self, inode: u64) {
+        if let Some(known) = self.inodes.get_mut(&inode) {
+            known.own_lookups += 1;
+        }
+    }
+
     /// Records that an inode has been opened, so that the kernel may cache the given kind of contents.
     pub fn opened(&mut self, inode: u64, contents: Contents) {
         if let Some(known) = self.inodes.get_mut(&inode) {
