@@ -45,6 +45,11 @@ impl NodeAccess {
         }
     }
 
+    /// Returns whether the node is started through ssh or a command, and so needs no trusted key.
+    pub fn is_login(&self) -> bool {
+        self.place(1, String::new()).is_some()
+    }
+
     /// Returns how many nodes this configuration entry provides. A network address provides one, while a
     /// launch command such as `srun` can start several.
     pub fn count(&self) -> u32 {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use afield_home_sys::{daemon, signals};
 use afield_linux::{Pid, pidfd};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use thiserror::Error;
 
@@ -91,8 +91,7 @@ impl Interruptions {
 
     /// Returns whether a signal is pending, after waiting up to `time` for one.
     pub fn arrive_within(&self, time: Duration) -> bool {
-        let mut polls = [PollFd::new(&self.pending, PollFlags::IN)];
-        poll(&mut polls, Timespec::try_from(time).ok().as_ref()).is_ok_and(|count| count > 0)
+        crate::sys::process::is_readable_within(&self.pending, time)
     }
 
     /// Lets a pending or later signal end this process.

@@ -14,31 +14,17 @@ pub(super) fn findings(platform: &Platform, kernel: &str) -> Vec<Finding> {
         true => Err(format!("Linux {kernel} cannot track modified pages on Arm")),
         false => Ok(String::new()),
     };
-    let checks = [
-        (
-            "architecture",
-            Ok(format!(
-                "{platform}; afield on Arm has been tested only in emulation"
-            )),
-            "",
-        ),
-        (
-            "kernel version for pre-copy",
-            tracking,
-            "use Linux 6.10 or later; until then, a process pauses for all of a move or a checkpoint",
-        ),
-    ];
+    let remedy = "use Linux 6.10 or later; until then, a process pauses for all of a move or a checkpoint";
+    let tested = format!("{platform}; afield on Arm has been tested only in emulation");
 
-    let of_role = |role| {
-        checks.clone().map(|(name, result, remedy)| Finding {
-            role,
-            need: Need::Optional,
-            name: name.to_owned(),
-            result,
-            remedy: remedy.to_owned(),
-        })
-    };
-    [Role::Home, Role::Node].into_iter().flat_map(of_role).collect()
+    let mut findings = Vec::new();
+    for role in [Role::Home, Role::Node] {
+        let mut add =
+            |name, result, remedy| findings.push(Finding::new(role, Need::Optional, name, result, remedy));
+        add("architecture", Ok(tested.clone()), "");
+        add("kernel version for pre-copy", tracking.clone(), remedy);
+    }
+    findings
 }
 
 #[cfg(test)]

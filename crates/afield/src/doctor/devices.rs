@@ -4,18 +4,15 @@ use afield_daemon::admission::AuthorizedHomes;
 use afield_devices::{Allocation, DeviceGrant, Lender};
 use afield_text::printable;
 
-use super::{Finding, Need, Role};
+use super::{Finding, Need, Role, Verdict};
 use crate::config::Settings;
 
 pub(super) fn findings(settings: &Settings) -> Vec<Finding> {
-    let finding = |name: &str, result: Result<String, String>, remedy: &str| Finding {
-        role: Role::Node,
-        need: Need::Optional,
-        name: name.to_owned(),
-        result: result
-            .map(|text| printable(&text))
-            .map_err(|text| printable(&text)),
-        remedy: printable(remedy),
+    let mut findings = Vec::new();
+    let mut add = |name: &str, result: Verdict, remedy: &str| {
+        let result = result.as_deref().map(printable).map_err(|text| printable(text));
+        let remedy = printable(remedy);
+        findings.push(Finding::new(Role::Node, Need::Optional, name, result, &remedy));
     };
     let inventory = |grant| {
         Lender {
@@ -32,41 +29,27 @@ pub(super) fn findings(settings: &Settings) -> Vec<Finding> {
         .flat_map(|homes| homes.homes())
         .flat_map(|home| inventory(home.limits.devices.clone()).devices)
         .collect();
-    let mut findings = Vec::new();
     for device in &all.devices {
         let name = &device.name;
-        findings.push(match &device.problem {
-            Some(problem) => {
-                let (cause, remedy) = problem
-                    .split_once("; ")
-                    .unwrap_or((problem.as_str(), "correct its CDI spec"));
-                finding("device", Err(format!("{name}: {cause}")), remedy)
-            }
-            None => {
-                let users = match granted
-                    .iter()
-                    .filter(|other| other.name == *name && other.is_granted)
-                    .count()
-                {
-                    0 => format!("to grant it, run `afield trust limit HOME devices={name}`"),
-                    count => format!("granted to {count} of the admitted homes"),
-                };
-                finding("device", Ok(format!("{name} can be lent; {users}")), "")
-            }
-        });
+        if let Some(problem) = &device.problem {
+            let parts = problem.split_once("; ");
+            let (cause, remedy) = parts.unwrap_or((problem.as_str(), "correct its CDI spec"));
+            add("device", Err(format!("{name}: {cause}")), remedy);
+            continue;
+        }
+        let grants = granted.iter().filter(|it| it.name == *name && it.is_granted);
+        let users = match grants.count() {
+            0 => format!("to grant it, run `afield trust limit HOME devices={name}`"),
+            count => format!("granted to {count} of the admitted homes"),
+        };
+        add("device", Ok(format!("{name} can be lent; {users}")), "");
     }
     if all.devices.iter().all(|device| device.gpu.is_none()) {
-        findings.push(finding(
-            "GPUs",
-            Ok("none has a loaded driver or a CDI spec".to_owned()),
-            "",
-        ));
+        add("GPUs", Ok("none has a loaded driver or a CDI spec".into()), "");
     }
     let remedy = "correct the file or generate it again (for NVIDIA, with `nvidia-ctk cdi generate`)";
-    findings.extend(
-        all.warnings
-            .into_iter()
-            .map(|warning| finding("CDI spec", Err(warning), remedy)),
-    );
+    for warning in all.warnings {
+        add("CDI spec", Err(warning), remedy);
+    }
     findings
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use afield_linux::proc::mountinfo;
 use serde::{Deserialize, Serialize};
 
-use super::{Finding, Need, Report, Role};
+use super::{Need, Report};
 
 /// A mount of a shared file system, without what differs between its clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,18 +57,14 @@ impl Report {
             .map(PathBuf::as_path)
             .chain(unused.iter().map(Path::new));
         let options: String = wanted.map(|path| format!(" direct={}", path.display())).collect();
-        self.findings.push(Finding {
-            role: Role::Node,
-            need: Need::Optional,
-            name: "direct access".to_owned(),
-            result: match unused.is_empty() {
-                true => Ok(used.join(", ")),
-                false => Err(format!(
-                    "the node also mounts {}, but gets the data from home instead of reading it directly",
-                    unused.join(", ")
-                )),
-            },
-            remedy: format!("afield node set {name}{options}"),
-        });
+        let result = match unused.is_empty() {
+            true => Ok(used.join(", ")),
+            false => Err(format!(
+                "the node also mounts {}, but gets the data from home instead of reading it directly",
+                unused.join(", ")
+            )),
+        };
+        let remedy = format!("afield node set {name}{options}");
+        self.record(Need::Optional, "direct access", result, &remedy);
     }
 }

@@ -3,24 +3,28 @@
 
 mod arch;
 mod checks;
+mod child;
 mod devices;
 mod direct;
+mod fuse;
 mod remote;
 mod system;
 
-use std::fmt;
-use std::time::Duration;
-
-use afield_daemon::obstacles::{self, Obstacle, Prevents};
 use afield_linux::arch::Platform;
 use afield_linux::seccomp::{LISTENER_REMEDY, LISTENER_TAKEN};
 use serde_json::json;
+use std::{fmt, io};
 
 use crate::config::Settings;
-use crate::sys::process::in_child;
+use crate::failure::error_text;
 
-/// Timeout after which a check counts as failed.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
+/// The details if a feature is present, or else the reason why it is not.
+type Verdict = Result<String, String>;
+
+/// Returns a closure that formats an I/O error with `what` as its prefix.
+fn failed<E: Into<io::Error>>(what: &str) -> impl Fn(E) -> String {
+    move |error| format!("{what}: {}", error_text(&error.into()))
+}
 
 /// Whether a feature that `afield doctor` checks is needed at home or on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,43 +42,18 @@ pub enum Need {
     Optional,
 }
 
-/// A system feature and the probe that tests it.
-pub struct Check {
-    role: Role,
-    need: Need,
-    name: &'static str,
-    /// Tests the feature, returning details on success and the reason on failure.
-    probe: Box<dyn FnOnce() -> Result<String, String>>,
-    /// The kinds of system restriction that can make this check fail, most specific first.
-    causes: &'static [Prevents],
-    /// The fallback advice for the user when this check fails. It is shown if this machine has none of the
-    /// restrictions listed in `causes`.
-    remedy: String,
-}
-
-/// Returns advice for a failed check. `causes` lists the kinds of restriction that could explain the failure,
-/// and `obstacles` the restrictions found on this machine. The first cause that is present determines the
-/// advice.
-fn advice_for(causes: &[Prevents], obstacles: &[Obstacle]) -> Option<String> {
-    causes.iter().find_map(|cause| {
-        let present = obstacles.iter().filter(|obstacle| obstacle.prevents == *cause);
-        let advice: Vec<&str> = present.map(|obstacle| obstacle.advice.as_str()).collect();
-        (!advice.is_empty()).then(|| advice.join("; "))
-    })
-}
-
 /// The result of one check.
 #[derive(Debug)]
 struct Finding {
     role: Role,
     need: Need,
     name: String,
-    result: Result<String, String>,
+    result: Verdict,
     remedy: String,
 }
 
 /// The results of all `afield doctor` checks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Report {
     /// Set if the report is about another machine.
     node: Option<String>,
@@ -87,20 +66,10 @@ pub struct Report {
 /// Runs all checks. The calling process must be single-threaded.
 pub fn examine(settings: &Settings) -> Report {
     let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
-    let obstacles = obstacles::find();
-    let findings = checks::all(settings)
-        .into_iter()
-        .map(|check| Finding {
-            role: check.role,
-            need: check.need,
-            name: check.name.to_owned(),
-            result: in_child(CHECK_TIME_MAX, check.probe),
-            remedy: advice_for(check.causes, &obstacles).unwrap_or(check.remedy),
-        })
-        .chain(system::findings(&kernel))
-        .chain(arch::findings(&Platform::local(), &kernel))
-        .chain(devices::findings(settings))
-        .collect();
+    let mut findings = checks::findings(settings);
+    findings.extend(system::findings(&kernel));
+    findings.extend(arch::findings(&Platform::local(), &kernel));
+    findings.extend(devices::findings(settings));
     Report {
         node: None,
         kernel: Some(kernel),
@@ -116,10 +85,8 @@ impl Report {
     }
 
     fn missing(&self, role: Role) -> usize {
-        self.findings
-            .iter()
-            .filter(|finding| finding.role == role && finding.status() == "missing")
-            .count()
+        let is_missing = |finding: &&Finding| finding.role == role && finding.status() == "missing";
+        self.findings.iter().filter(is_missing).count()
     }
 
     /// Formats the report as JSON.
@@ -128,36 +95,40 @@ impl Report {
     }
 
     pub fn object(&self) -> serde_json::Value {
-        let checks: Vec<_> = self
-            .findings
-            .iter()
-            .map(|finding| {
-                let (detail, remedy) = match &finding.result {
-                    Ok(detail) => (detail, None),
-                    Err(detail) => (detail, Some(finding.advice())),
-                };
-                json!({
-                    "role": finding.role.to_string(),
-                    "name": finding.name,
-                    "status": finding.status(),
-                    "detail": detail,
-                    "remedy": remedy,
-                })
-            })
-            .collect();
         json!({
             "name": self.node,
             "version": env!("CARGO_PKG_VERSION"),
             "kernel": self.kernel,
             "home": self.node.is_none().then(|| self.missing(Role::Home) == 0),
             "node": self.missing(Role::Node) == 0,
-            "checks": checks,
+            "checks": Vec::from_iter(self.findings.iter().map(Finding::object)),
             "shared_mounts": self.shared_mounts,
         })
     }
 }
 
 impl Finding {
+    fn new(role: Role, need: Need, name: &str, result: Verdict, remedy: &str) -> Self {
+        Self {
+            role,
+            need,
+            name: name.to_owned(),
+            result,
+            remedy: remedy.to_owned(),
+        }
+    }
+
+    fn object(&self) -> serde_json::Value {
+        let (Ok(detail) | Err(detail)) = &self.result;
+        json!({
+            "role": if self.role == Role::Home { "home" } else { "node" },
+            "name": self.name,
+            "status": self.status(),
+            "detail": detail,
+            "remedy": self.result.is_err().then(|| self.advice()),
+        })
+    }
+
     fn status(&self) -> &'static str {
         match (&self.result, self.need) {
             (Ok(_), _) => "ok",
@@ -167,38 +138,21 @@ impl Finding {
     }
 
     fn advice(&self) -> &str {
-        let needs_users = self
-            .result
-            .as_ref()
-            .is_err_and(|why| why.starts_with("user namespace:"));
-        if needs_users && self.name != checks::USER_NAMESPACE {
-            "first make user namespaces work (see above)"
-        } else if self.result.as_ref().is_err_and(|why| why == LISTENER_TAKEN) {
-            LISTENER_REMEDY
-        } else {
-            &self.remedy
+        match &self.result {
+            Err(why) if why.starts_with("user namespace:") && self.name != checks::USER_NAMESPACE => {
+                "first make user namespaces work (see above)"
+            }
+            Err(why) if why == LISTENER_TAKEN => LISTENER_REMEDY,
+            _ => &self.remedy,
         }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Home => "home",
-            Self::Node => "node",
-        })
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kernel = self.kernel.as_ref().map(|kernel| format!(", Linux {kernel}"));
-        writeln!(
-            f,
-            "afield {}{}",
-            env!("CARGO_PKG_VERSION"),
-            kernel.unwrap_or_default()
-        )?;
+        let version = env!("CARGO_PKG_VERSION");
+        writeln!(f, "afield {version}{}", kernel.unwrap_or_default())?;
 
         let sections = match &self.node {
             Some(name) => vec![(Role::Node, format!("Node {name}"))],
@@ -224,17 +178,14 @@ impl fmt::Display for Report {
                 }
             }
         }
-        writeln!(f)?;
-        match (self.missing(Role::Home), self.missing(Role::Node)) {
-            (0, 0) => writeln!(f, "All required features are available."),
-            _ if self.node.is_some() => writeln!(f, "This node failed a required check."),
-            (0, _) => writeln!(
-                f,
-                "This machine can be a home, but not a node (nor run the embedded one)."
-            ),
-            (_, 0) => writeln!(f, "This machine can be a node, but not a home."),
-            (_, _) => writeln!(f, "This machine can be neither home nor node."),
-        }
+        let summary = match (self.missing(Role::Home), self.missing(Role::Node)) {
+            (0, 0) => "All required features are available.",
+            _ if self.node.is_some() => "This node failed a required check.",
+            (0, _) => "This machine can be a home, but not a node (nor run the embedded one).",
+            (_, 0) => "This machine can be a node, but not a home.",
+            (_, _) => "This machine can be neither home nor node.",
+        };
+        writeln!(f, "\n{summary}")
     }
 }
 
@@ -243,13 +194,8 @@ mod tests {
     use super::*;
 
     fn finding(name: &'static str, need: Need, result: Result<&str, &str>) -> Finding {
-        Finding {
-            role: Role::Node,
-            need,
-            name: name.to_owned(),
-            result: result.map(str::to_owned).map_err(str::to_owned),
-            remedy: "do this".to_owned(),
-        }
+        let result = result.map(str::to_owned).map_err(str::to_owned);
+        Finding::new(Role::Node, need, name, result, "do this")
     }
 
     #[test]

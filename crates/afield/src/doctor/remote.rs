@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::checks::ADMITTED_HOMES;
 use super::direct::SharedMount;
-use super::{Finding, Need, Report, Role};
+use super::{Finding, Need, Report, Role, Verdict};
 
 /// The output of [`Report::json`].
 #[derive(Deserialize)]
@@ -30,71 +30,50 @@ impl Report {
     pub fn of_node(name: &str) -> Self {
         Self {
             node: Some(name.to_owned()),
-            kernel: None,
-            findings: Vec::new(),
-            shared_mounts: Vec::new(),
+            ..Self::default()
         }
+    }
+
+    pub(super) fn record(&mut self, need: Need, name: &str, result: Verdict, remedy: &str) {
+        let finding = Finding::new(Role::Node, need, name, result, remedy);
+        self.findings.push(finding);
     }
 
     /// Adds the result of a required check.
     pub fn add(&mut self, name: &str, failure: Option<String>, remedy: &str) {
-        self.findings.push(Finding {
-            role: Role::Node,
-            need: Need::Required,
-            name: name.to_owned(),
-            result: failure.map_or(Ok(String::new()), |why| Err(printable(&why))),
-            remedy: remedy.to_owned(),
-        });
+        let result = failure.map_or(Ok(String::new()), |why| Err(printable(&why)));
+        self.record(Need::Required, name, result, remedy);
     }
 
     pub fn check_clock(&mut self, skew: Option<Skew>) {
-        self.findings.push(Finding {
-            role: Role::Node,
-            need: Need::Optional,
-            name: "synchronized clock".to_owned(),
-            result: skew.map_or(Ok(String::new()), |skew| Err(format!("it is {skew}"))),
-            remedy: Skew::REMEDY.to_owned(),
-        });
+        let result = skew.map_or(Ok(String::new()), |skew| Err(format!("it is {skew}")));
+        self.record(Need::Optional, "synchronized clock", result, Skew::REMEDY);
     }
 
     /// Reports that the node's page size differs from home's.
     pub fn add_other_page_size(&mut self, page_bytes: u64) {
-        self.findings.push(Finding {
-            role: Role::Node,
-            need: Need::Optional,
-            name: "the page size of home".to_owned(),
-            result: Err(format!("it has {}K pages", page_bytes >> 10)),
-            remedy:
-                "boot kernels with one page size; until then, its jobs cannot come home or be checkpointed"
-                    .to_owned(),
-        });
+        let result = Err(format!("it has {}K pages", page_bytes >> 10));
+        let remedy =
+            "boot kernels with one page size; until then, its jobs cannot come home or be checkpointed";
+        self.record(Need::Optional, "the page size of home", result, remedy);
     }
 
     /// Adds those results of a node's own `afield doctor --json` that matter for a node by login.
     pub fn import(&mut self, json: &[u8]) -> serde_json::Result<()> {
-        let RemoteReport {
-            kernel,
-            mut checks,
-            shared_mounts,
-        } = serde_json::from_slice(json)?;
-        checks.retain(|check| check.role == "node" && check.name != ADMITTED_HOMES);
+        let report: RemoteReport = serde_json::from_slice(json)?;
+        self.shared_mounts = report.shared_mounts;
+        self.kernel = Some(printable(&report.kernel));
 
-        self.shared_mounts = shared_mounts;
-        self.kernel = Some(printable(&kernel));
-        self.findings.extend(checks.into_iter().map(|check| Finding {
-            role: Role::Node,
-            need: if check.status == "without" {
-                Need::Optional
-            } else {
-                Need::Required
-            },
-            name: printable(&check.name),
-            result: match check.status.as_str() {
-                "ok" => Ok(printable(&check.detail)),
-                _ => Err(printable(&check.detail)),
-            },
-            remedy: printable(&check.remedy.unwrap_or_default()),
-        }));
+        let matters = |check: &RemoteCheck| check.role == "node" && check.name != ADMITTED_HOMES;
+        for check in report.checks.into_iter().filter(matters) {
+            let (need, result) = match check.status.as_str() {
+                "ok" => (Need::Required, Ok(printable(&check.detail))),
+                "without" => (Need::Optional, Err(printable(&check.detail))),
+                _ => (Need::Required, Err(printable(&check.detail))),
+            };
+            let remedy = printable(&check.remedy.unwrap_or_default());
+            self.record(need, &printable(&check.name), result, &remedy);
+        }
         Ok(())
     }
 }

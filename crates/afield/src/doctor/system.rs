@@ -8,21 +8,12 @@ use std::path::Path;
 use afield_daemon::obstacles::Container;
 use afield_linux::features;
 
-use super::{Finding, Need, Role};
-use crate::failure::error_text;
-
-type Verdict = Result<String, String>;
+use super::{Finding, Need, Role, Verdict, failed};
 
 pub(super) fn findings(kernel: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut add = |role, name: &str, result, remedy: &str| {
-        findings.push(Finding {
-            role,
-            need: Need::Optional,
-            name: name.to_owned(),
-            result,
-            remedy: remedy.to_owned(),
-        });
+        findings.push(Finding::new(role, Need::Optional, name, result, remedy));
     };
 
     let container = Container::detect();
@@ -108,7 +99,7 @@ fn wsl_configuration() -> Verdict {
     match File::open(&path).and_then(afield_text::file::read) {
         Ok(bytes) => Ok(afield_text::file::decode(&bytes)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(format!("{path}: {}", error_text(&error))),
+        Err(error) => Err(failed(&path)(error)),
     }
 }
 

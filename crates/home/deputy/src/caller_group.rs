@@ -49,7 +49,8 @@ pub(crate) fn watch() -> io::Result<()> {
     // `pkill -f` must not take the witness for the job.
     let rename = || {
         if let Some(mut title) = Title::of_this_process() {
-            title.show(b"afield-signals\0");
+            // The title is only for display, and `afield doctor` reports a kernel that refuses it.
+            let _ = title.show(b"afield-signals\0");
         }
     };
     let witness = Witness::start(rename, move_to_high_fd)?;

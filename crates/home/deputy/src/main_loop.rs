@@ -436,7 +436,8 @@ impl MainLoop {
         if let Some(title) = &mut self.title {
             // No other thread may change the program break in the meantime.
             let _alone = deputy.workers.quiesce();
-            title.show(arguments);
+            // The title is only for display, and `afield doctor` reports a kernel that refuses it.
+            let _ = title.show(arguments);
         }
     }
 }

@@ -322,11 +322,11 @@ impl Title {
         })
     }
 
-    /// Sets the visible command line to `arguments`, each NUL-terminated. Has no effect if the kernel
-    /// refuses. No other thread may change the program break during the call.
-    pub fn show(&mut self, arguments: &[u8]) {
+    /// Sets the visible command line to `arguments`, each NUL-terminated. Has no effect if it
+    /// fails. No other thread may change the program break during the call.
+    pub fn show(&mut self, arguments: &[u8]) -> io::Result<()> {
         if arguments.is_empty() {
-            return;
+            return Ok(());
         }
         // SAFETY: the mapping is new, unaliased and at least `length` bytes long. The kernel validates the
         // addresses and uses them only to locate what `/proc` shows.
@@ -341,7 +341,7 @@ impl Title {
                 0,
             );
             if area == libc::MAP_FAILED {
-                return;
+                return Err(io::Error::last_os_error());
             }
             ptr::copy_nonoverlapping(arguments.as_ptr(), area.cast(), length);
             let map = MemoryMap {
@@ -359,14 +359,16 @@ impl Title {
                 0,
             );
             if outcome != 0 {
+                let error = io::Error::last_os_error();
                 libc::munmap(area, length);
-                return;
+                return Err(error);
             }
             self.map = map;
             if let Some((start, length)) = self.area.replace((area as usize, length)) {
                 libc::munmap(start as *mut libc::c_void, length);
             }
         }
+        Ok(())
     }
 }
 
