@@ -234,6 +234,8 @@ impl Writer {
         in_file(&self.path, published)
     }
 
+    /// Unlike with `atomic_file`, the file has no name until now, so that a killed writer leaves no copy of a process's memory
+    /// behind. It also stays open for later checkpoints.
     fn publish(&mut self) -> Result<(), Cause> {
         self.flush()?;
         if self.temporary.is_none() {

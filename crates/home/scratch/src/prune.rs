@@ -143,7 +143,8 @@ impl ScratchStore {
     }
 
     /// Atomically replaces the copy-on-write store's log file with `records`. The file's owner is preserved,
-    /// because root may be working on another user's store.
+    /// because root may be working on another user's store. For the same reason this works relative to the open directory, which
+    /// `atomic_file` cannot: that user could make a path lead elsewhere.
     fn replace_journal(&self, records: &[Record]) -> io::Result<()> {
         let old = self.layer.get("journal".as_ref())?;
         self.layer.remove("journal.new".as_ref())?;

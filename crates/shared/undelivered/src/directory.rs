@@ -181,17 +181,19 @@ impl Directory {
     /// Gives a session its place in the directory.
     pub fn claim(&self, header: Header) -> io::Result<Claim> {
         make_directory(&self.0)?;
-        let draft = self.file(&header.session, "draft")?;
-        let lock = File::create(&draft)?;
-        if let Err(error) = lock.try_lock() {
-            debug!("{} is not locked: {error}", draft.display());
-        }
-        fs::rename(draft, self.file(&header.session, "lock")?)?;
+        // The file is locked before it has its name, or another session would take this one for dead.
+        let (path, mut lock) = (self.file(&header.session, "lock")?, None);
+        atomic_file::replace_with(&path, Options::PLAIN, |file| {
+            if let Err(error) = file.try_lock() {
+                debug!("{} is not locked: {error}", path.display());
+            }
+            file.try_clone().map(|file| lock = Some(file))
+        })?;
 
         Ok(Claim {
             directory: self.clone(),
             header,
-            lock,
+            lock: lock.expect("the file has been written"),
             open: None,
             finished: 0,
             published: None,

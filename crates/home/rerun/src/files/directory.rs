@@ -60,7 +60,8 @@ impl LogDirectory {
         let directory = self.0.join(format!("{sequence}-{taken_us}"));
         fs::create_dir(&directory)?;
 
-        // A log without a header would spoil the earlier ones.
+        // A log without a header would spoil the earlier ones. `atomic_file` does not serve here: the log stays open for reading
+        // and writing, and every release recognizes an unfinished one by the name `new`.
         let (temporary, path) = (directory.join("new"), directory.join("log"));
         let mut log = ChangeLog::new(Arc::new(File::create_new(&temporary)?), directory);
         log.initialize()?;
