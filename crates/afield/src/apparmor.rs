@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 use afield_linux::atomic_file::{self, Options, TemporaryName};
 
-use crate::failure::{Failure, error_text};
+use crate::failure::{Failure, at, error_text};
 use crate::output::output;
 
 /// Directory for the copies of afield that AppArmor allows to create user namespaces, with one subdirectory
@@ -85,14 +85,12 @@ pub fn original_program() -> io::Result<PathBuf> {
 
 /// Installs a root-owned copy of afield and an AppArmor profile that lets it create user namespaces, and
 /// loads the profile. With a prefix, only writes the files below it.
-pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
-    let program = fs::read("/proc/self/exe").map_err(|error| Failure::internal(error_text(&error)))?;
+pub fn install(prefix: Option<&Path>) -> Result<(), Failure> {
+    let program = fs::read("/proc/self/exe").map_err(Failure::io)?;
     let copy = copy_of(&program);
     if prefix.is_none() {
         if !rustix::process::geteuid().is_root() {
-            return Err(Failure::internal(
-                "only root can load an AppArmor profile: run this command with sudo",
-            ));
+            bail!("only root can load an AppArmor profile: run this command with sudo");
         }
         check_owners(Path::new(&copy))?;
         // A profile that the parser rejects must not be installed: it would fail apparmor.service at every boot.
@@ -108,14 +106,10 @@ pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
         let path = prefix
             .unwrap_or(Path::new("/"))
             .join(path.trim_start_matches('/'));
-        replace(&path, &contents, mode).map_err(|error| failed(&path, &error))?;
+        replace(&path, &contents, mode).map_err(at(&path))?;
         output(&format!("{}\n", path.display()))?;
     }
-    Ok(0)
-}
-
-fn failed(path: &Path, error: &io::Error) -> Failure {
-    Failure::internal(format!("{}: {}", path.display(), error_text(error)))
+    Ok(())
 }
 
 /// Fails if a user other than root could put a program at `path`, or if afield's AppArmor profile would not
@@ -126,10 +120,10 @@ fn check_owners(path: &Path) -> Result<(), Failure> {
         fs::symlink_metadata(part).is_ok_and(|found| found.uid() != 0 || found.mode() & 0o022 != 0)
     };
     match path.ancestors().find(is_open) {
-        Some(part) => Err(Failure::internal(format!(
+        Some(part) => Err(failure!(
             "{} must belong to root, be writable only by root, and not be a symbolic link: the profile exempts programs by their path",
             part.display()
-        ))),
+        )),
         None => Ok(()),
     }
 }
@@ -153,7 +147,7 @@ fn remove_obsolete_profiles() -> Result<(), Failure> {
         {
             // This fails if the profile is not loaded.
             let _ = run_parser("--remove", &text);
-            fs::remove_file(&path).map_err(|error| failed(&path, &error))?;
+            fs::remove_file(&path).map_err(at(&path))?;
         }
     }
     Ok(())
@@ -178,7 +172,7 @@ fn run_parser(action: &str, profile: &str) -> Result<(), Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => "apparmor_parser is not in PATH".to_owned(),
         Err(error) => format!("apparmor_parser: {}", error_text(&error)),
     };
-    Err(Failure::internal(format!(
+    Err(failure!(
         "{why}: the profile needs AppArmor 4, and is of use only where kernel.apparmor_restrict_unprivileged_userns is 1"
-    )))
+    ))
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use afield_linux::Pid;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
 
 pub mod checkpoint;
@@ -22,7 +23,9 @@ mod slips;
 mod storage;
 mod view;
 pub use contain::ContainArguments;
-pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
+pub use coordination::{
+    Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, Outgoing, WaitOptions,
+};
 pub use overview::{definition, groups};
 pub use recover::Recover;
 pub use storage::{Changes, StorageOptions};
@@ -133,7 +136,8 @@ pub enum Command {
     /// Show this machine's key
     Key(Key),
     /// List or change which nodes and homes are trusted
-    Trust(Trust),
+    #[command(subcommand)]
+    Trust(TrustCommand),
     /// Check what afield needs of this machine or a node
     Doctor(Doctor),
     /// List system calls and where each is executed
@@ -193,7 +197,8 @@ pub enum Command {
         rate: Option<std::num::NonZeroU64>,
     },
     /// Show the configuration
-    Config(Config),
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Install shell completions, manual pages and a systemd unit
     Setup(Setup),
     /// Show the version
@@ -240,6 +245,8 @@ pub struct Run {
     /// Let the job change DIR without waiting for this machine. It can then create files there much faster, as in
     /// `--own node_modules npm ci`. If you name a file instead, such as a database, the job locks it without waiting
     #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::AnyPath, hide_short_help = true)]
+    // clap's own parser would reject an empty path even for a job that holds nothing.
+    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub own: Vec<PathBuf>,
     /// Ignore the project's afield.toml
     #[arg(long)]
@@ -380,7 +387,7 @@ fn subject(text: &str) -> Result<Subject, ParseIntError> {
     }
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(
     after_help = "Nodes are queried in parallel. FREE counts CPUs that no program uses; SPEED is\n\
                   relative to this machine."
@@ -560,12 +567,6 @@ pub struct Key {
     pub fingerprint: bool,
 }
 
-#[derive(Debug, Args)]
-pub struct Trust {
-    #[command(subcommand)]
-    pub command: TrustCommand,
-}
-
 #[derive(Debug, Subcommand)]
 pub enum TrustCommand {
     /// At home: trust a node, for use with `run --on NAME`
@@ -658,12 +659,6 @@ pub struct Setup {
     /// The kernel's interpreter
     #[arg(long, value_name = "PROGRAM", requires = "jupyter", default_value = "python3")]
     pub python: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub struct Config {
-    #[command(subcommand)]
-    pub command: ConfigCommand,
 }
 
 #[derive(Debug, Subcommand)]

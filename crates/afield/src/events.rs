@@ -179,11 +179,11 @@ pub fn latest_run(runtime: &RuntimeDir, name: &str) -> Result<Pid, Failure> {
         .rfind(is_run)
         .and_then(|event| u32::try_from(event.pid).ok());
     pid.map(Pid::new).ok_or_else(|| {
-        Failure::internal(format!(
+        failure!(
             "no recent job has run `{}`: `afield ps` lists processes, and `afield explain` the programs that \
              --spread knows",
             printable(name)
-        ))
+        )
     })
 }
 

@@ -3,6 +3,17 @@
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io;
+use std::path::Path;
+
+/// Formats a [`Failure::internal`].
+macro_rules! failure {
+    ($($format:tt)*) => { $crate::failure::Failure::internal(format!($($format)*)) };
+}
+
+/// Returns from the function with a [`failure!`].
+macro_rules! bail {
+    ($($format:tt)*) => { return Err(failure!($($format)*)) };
+}
 
 /// Exit code when afield itself fails.
 pub const EXIT_INTERNAL: u8 = 125;
@@ -30,6 +41,11 @@ impl Failure {
         }
     }
 
+    /// Creates a failure of afield itself from an I/O error that needs no subject.
+    pub fn io(error: io::Error) -> Self {
+        Self::internal(error_text(&error))
+    }
+
     /// Creates the failure for an `error` in executing `program`.
     pub fn not_started(program: &OsStr, error: &io::Error) -> Self {
         Self {
@@ -42,9 +58,10 @@ impl Failure {
     }
 }
 
+/// Lets `?` turn these errors into failures of afield itself.
 macro_rules! own {
     ($($error:ty),* $(,)?) => {
-        $(impl From<$error> for Failure {
+        $(impl From<$error> for $crate::failure::Failure {
             fn from(error: $error) -> Self {
                 Self::internal(error)
             }
@@ -58,6 +75,11 @@ own!(
     afield_proto::runtime::RuntimeError,
     afield_link::secure::files::FileError,
 );
+
+/// Returns a function that reports an I/O error as `PATH: ERROR`.
+pub fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
+    about(path.display())
+}
 
 /// Returns a function that reports an I/O error as `SUBJECT: ERROR`.
 pub fn about(subject: impl Display) -> impl Fn(io::Error) -> Failure {

@@ -77,6 +77,10 @@
 // The test harness provides its own entry point.
 #![cfg_attr(test, allow(dead_code))]
 
+// Its macros are in scope only in the modules after it.
+#[macro_use]
+mod failure;
+
 mod apparmor;
 mod cli;
 mod command;
@@ -84,7 +88,6 @@ mod config;
 mod contact;
 mod doctor;
 mod events;
-mod failure;
 mod job;
 mod json_path;
 mod output;

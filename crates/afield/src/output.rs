@@ -3,7 +3,9 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use afield_proto::text::json_document;
 use afield_text::printable;
+use serde_json::Value;
 
 use crate::failure::{Failure, about};
 
@@ -13,6 +15,31 @@ pub fn output(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(), Failure> {
     match stdout.write_all(text.as_ref()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(about("standard output")(error)),
         _ => Ok(()),
+    }
+}
+
+pub fn json_array(objects: impl IntoIterator<Item = Value>) -> String {
+    json_document(Value::from_iter(objects))
+}
+
+/// Prints `items` as a JSON array of their objects, or else as the text that `table` makes of them.
+pub fn list<T>(
+    items: &[T],
+    as_json: bool,
+    object: impl Fn(&T) -> Value,
+    table: impl FnOnce(&[T]) -> String,
+) -> Result<(), Failure> {
+    output(&match as_json {
+        true => json_array(items.iter().map(object)),
+        false => table(items),
+    })
+}
+
+/// Replaces the current line of standard error with `text`, if that is a terminal.
+pub fn show_progress(text: &str) {
+    if io::stderr().is_terminal() {
+        // The command's result does not depend on it.
+        let _ = write!(io::stderr(), "\r\x1b[K{}", printable(text));
     }
 }
 
@@ -37,20 +64,19 @@ pub fn confirm(question: &str) -> Result<Option<bool>, Failure> {
 }
 
 /// Lays out a table. The first `text_columns` and the last column are aligned left, the others right.
-pub fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> String {
-    let widths: Vec<usize> = (0..N - 1)
-        .map(|column| {
-            rows.iter()
-                .map(|row| row[column].chars().count())
-                .max()
-                .unwrap_or(0)
-        })
-        .collect();
+pub fn align<const N: usize>(
+    heading: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+    text_columns: usize,
+) -> String {
+    let rows = Vec::from_iter([heading.map(str::to_owned)].into_iter().chain(rows));
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths = Vec::from_iter((0..N - 1).filter_map(width));
+
     let mut text = String::new();
-    for row in rows {
+    for row in &rows {
         let mut line = String::new();
-        for (column, width) in widths.iter().enumerate() {
-            let field = &row[column];
+        for (column, (field, width)) in row.iter().zip(&widths).enumerate() {
             line += &match column < text_columns {
                 true => format!("{field:<width$} "),
                 false => format!("{field:>width$} "),
@@ -64,8 +90,8 @@ pub fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> Strin
 }
 
 /// Lays out a table whose columns are all aligned left.
-pub fn table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) -> String {
-    align(&[&[heading.map(str::to_owned)], rows].concat(), N)
+pub fn table<const N: usize>(heading: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    align(heading, rows, N)
 }
 
 /// Returns the time elapsed since a Unix timestamp in milliseconds.

@@ -113,38 +113,35 @@ pub struct Mail {
     pub command: MailCommand,
 }
 
+// The arguments that `mail send` and `mail call` share.
+#[derive(Debug, Args)]
+pub struct Outgoing {
+    #[command(flatten)]
+    pub patience: WaitOptions,
+    /// Deliver only to a waiting receiver; do not queue
+    #[arg(long)]
+    pub direct: bool,
+    /// The mailbox
+    pub name: String,
+    /// The message [default: standard input]
+    pub message: Option<OsString>,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum MailCommand {
     /// Send a message
     Send {
         #[command(flatten)]
-        patience: WaitOptions,
-        /// Deliver only to a waiting receiver; do not queue
-        #[arg(long)]
-        direct: bool,
+        mail: Outgoing,
         /// Wait until it is received
         #[arg(long)]
         received: bool,
         /// Exit without waiting for confirmation; the message may be lost
         #[arg(long, conflicts_with_all = ["received", "wait", "no_wait"])]
         unacknowledged: bool,
-        /// The mailbox
-        name: String,
-        /// The message [default: standard input]
-        message: Option<OsString>,
     },
     /// Send a message and print the reply
-    Call {
-        #[command(flatten)]
-        patience: WaitOptions,
-        /// Deliver only to a waiting receiver; do not queue
-        #[arg(long)]
-        direct: bool,
-        /// The mailbox
-        name: String,
-        /// The message [default: standard input]
-        message: Option<OsString>,
-    },
+    Call(Outgoing),
     /// Print a message, or have a command process it
     #[command(
         override_usage = "afield mail receive [OPTIONS] NAME [[--] COMMAND [ARGUMENT]...]",

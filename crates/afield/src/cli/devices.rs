@@ -4,12 +4,13 @@ use afield_link::devices::{DeviceRequest, Gpus};
 use clap::Args;
 
 #[derive(Debug, Default, Clone, PartialEq, Args)]
+#[command(next_help_heading = "Devices")]
 pub struct DeviceOptions {
     /// Use a device of the node: a CDI name (nvidia.com/gpu=0) or a path
-    #[arg(long, value_name = "NAME", value_parser = device, help_heading = "Devices", hide_short_help = true)]
+    #[arg(long, value_name = "NAME", value_parser = device, hide_short_help = true)]
     device: Vec<String>,
     /// Use all or N of the node's GPUs
-    #[arg(long, value_name = "all|N", value_parser = gpus, help_heading = "Devices", hide_short_help = true)]
+    #[arg(long, value_name = "all|N", value_parser = gpus, hide_short_help = true)]
     gpus: Option<Gpus>,
 }
 

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use afield_supervisor::{Reporting, Verbosity};
 use clap::Args;
 
-use crate::failure::{Failure, error_text};
+use crate::failure::{Failure, about};
 
 #[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = None)]
 pub struct ReportOptions {
     /// Print no status line, summary or notes
     #[arg(short, long)]
@@ -26,13 +27,9 @@ pub struct ReportOptions {
 impl ReportOptions {
     /// Creates the timeline's file now, so that a mistake does not cost a whole run.
     pub fn open(&self, is_spread: bool) -> Result<Reporting, Failure> {
-        let open = |path: &PathBuf| match create(path) {
-            Ok(file) => Ok((path.clone(), Arc::new(file))),
-            Err(error) => Err(Failure::internal(format!(
-                "timeline {}: {}",
-                path.display(),
-                error_text(&error)
-            ))),
+        let open = |path: &PathBuf| -> Result<_, Failure> {
+            let file = create(path).map_err(about(format!("timeline {}", path.display())))?;
+            Ok((path.clone(), Arc::new(file)))
         };
         Ok(Reporting {
             verbosity: match (self.quiet, self.summary) {

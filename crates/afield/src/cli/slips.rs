@@ -60,24 +60,9 @@ fn respelled<'a>(root: &'a Command, words: &[&'a str], rejected: &str) -> Vec<Li
         .filter(|command| !command.is_hide_set())
         .map(Command::get_name);
     names
-        .filter(|name| is_typo(rejected.as_bytes(), name.as_bytes()))
+        .filter(|name| strsim::generic_damerau_levenshtein(rejected.as_bytes(), name.as_bytes()) <= 1)
         .map(|name| [&words[..index], &[name], &words[index + 1..]].concat())
         .collect()
-}
-
-/// Returns whether `typed` is `meant` with one letter missing, added or wrong, or with two letters swapped.
-fn is_typo(typed: &[u8], meant: &[u8]) -> bool {
-    let same = typed
-        .iter()
-        .zip(meant)
-        .take_while(|(one, other)| one == other)
-        .count();
-    match (&typed[same..], &meant[same..]) {
-        ([a, b, typed @ ..], [c, d, meant @ ..]) if (a, b) == (d, c) && typed == meant => true,
-        (typed, meant) => {
-            typed.get(1..) == Some(meant) || Some(typed) == meant.get(1..) || typed.get(1..) == meant.get(1..)
-        }
-    }
 }
 
 /// `--on box run true`, `--on box true`: puts the command before its options.

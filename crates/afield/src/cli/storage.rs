@@ -6,34 +6,28 @@ use std::path::PathBuf;
 use clap::Args;
 
 #[derive(Debug, Default, Clone, PartialEq, Args)]
+#[command(next_help_heading = "Layers")]
 pub struct StorageOptions {
     /// Hold back the job's changes to files, or to those below PATH, until you apply them with `afield changes`
-    #[arg(long, value_name = "PATH", help_heading = "Layers", hide_short_help = true)]
+    #[arg(long, value_name = "PATH", hide_short_help = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "/")]
     pub scratch: Vec<PathBuf>,
     /// Store the held-back changes in DIR; implies --scratch
-    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    #[arg(long, value_name = "DIR", hide_short_help = true)]
     pub scratch_dir: Option<PathBuf>,
     /// Allow held-back changes to other users' files in DIR; implies --scratch
-    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    #[arg(long, value_name = "DIR", hide_short_help = true)]
     pub scratch_writable: Vec<PathBuf>,
     /// Store the files below DIR encrypted, in gocryptfs's format
-    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    #[arg(long, value_name = "DIR", hide_short_help = true)]
     pub encrypt: Vec<PathBuf>,
     /// Read the password for --encrypt from the first line of FILE
-    #[arg(
-        long,
-        value_name = "FILE",
-        help_heading = "Layers",
-        hide_short_help = true,
-        alias = "passfile"
-    )]
+    #[arg(long, value_name = "FILE", hide_short_help = true, alias = "passfile")]
     pub password_file: Option<PathBuf>,
     /// Read the password for --encrypt from a shell command's output
     #[arg(
         long,
         value_name = "CMD",
-        help_heading = "Layers",
         hide_short_help = true,
         conflicts_with = "password_file"
     )]

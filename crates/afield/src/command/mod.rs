@@ -8,6 +8,8 @@ mod observe;
 mod setup;
 mod storage;
 
+use std::fmt::Display;
+
 use afield_deputy::run::stand_in;
 use afield_dial::login::askpass;
 use afield_proto::freeze::Freeze;
@@ -20,8 +22,7 @@ use crate::contact::choice::resolve_any;
 use crate::failure::{EXIT_INTERNAL, Failure, error_text};
 use crate::output::output;
 use crate::{apparmor, events, job, sys};
-use coordinate::hub::{self, Authority};
-use coordinate::{lock, mail, name};
+use coordinate::{hub, lock, mail, name};
 use daemons::{agent, node};
 use jobs::{checkpoint, freeze, migrate, pid_one, queue, shell, stop};
 use observe::{explain, links, log, programs, ps, shortcuts, syscalls, top};
@@ -69,13 +70,10 @@ pub fn main() -> u8 {
 }
 
 fn exit_code(result: Result<u8, Failure>) -> u8 {
-    match result {
-        Ok(code) => code,
-        Err(failure) => {
-            afield_proto::print_notice(afield_linux::features::explain(failure.to_string()));
-            failure.code
-        }
-    }
+    result.unwrap_or_else(|failure| {
+        afield_proto::print_notice(afield_linux::features::explain(failure.to_string()));
+        failure.code
+    })
 }
 
 /// Prints the help or the usage error that parsing has produced, and returns the exit code.
@@ -115,13 +113,14 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         ..Options::default()
     };
     let load = || Settings::of_command(&options);
-    match command {
-        Command::Run(run) => job::run(&run, options),
+    // The commands that have a status of their own return it.
+    let result = match command {
+        Command::Run(run) => return job::run(&run, options),
         Command::Shell(_) => unreachable!("the shell has become a job"),
-        Command::Init(choice) => init::init(&choice, &load()?).map(|()| 0),
+        Command::Init(choice) => init::init(&choice, &load()?),
         Command::Ps(ps) if ps.links => links::links(&load()?, ps.json),
         Command::Ps(ps) => ps::ps(&load()?, ps.json),
-        Command::Stop { pid } => stop::stop(&load()?, pid),
+        Command::Stop { pid } => return stop::stop(&load()?, pid),
         Command::Checkpoint(choice) => checkpoint::checkpoint(&choice, &load()?),
         Command::Restore(choice) => checkpoint::restore(&choice, &resolve_any(load()?.on_node(&choice.on))?),
         Command::ResumeJob(choice) => checkpoint::resume(&choice, options),
@@ -136,26 +135,24 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Recover(choice) if choice.stale || choice.dismiss => {
             stale_reads::run(&load()?, choice.dismiss)
         }
-        Command::Recover(choice) => recover::recover(&choice, &load()?),
+        Command::Recover(choice) => return recover::recover(&choice, &load()?),
         Command::Changes(choice) => changes::changes(&choice, &load()?),
-        Command::Lock(choice) => lock::lock(choice, &load()?),
+        Command::Lock(choice) => return lock::lock(choice, &load()?),
         Command::Locks(choice) => lock::locks(&choice, &load()?),
-        Command::Mail(choice) => mail::mail(choice.command, &Authority::new(&load()?, choice.at)),
-        Command::Name(choice) => name::name(choice.command, &load()?, choice.at),
+        Command::Mail(choice) => return mail::mail(choice.command, &load()?, choice.at.as_deref()),
+        Command::Name(choice) => return name::name(choice.command, &load()?, choice.at),
         Command::Log(choice) => log::log(&choice, &load()?),
         Command::Queue(choice) => queue::queue(&choice, &load()?),
         Command::Top => top::top(&load()?),
-        Command::Storage { nodes, json } => disk_use::show(&nodes, json, &load()?),
+        Command::Storage { nodes, json } => return disk_use::show(&nodes, json, &load()?),
         Command::Nodes(choice) => nodes::list::nodes(&choice, &load()?),
-        Command::Node(choice) => match &choice.command {
-            Some(NodeCommand::Edit(command)) => nodes::execute(command, &load()?),
-            Some(NodeCommand::List(choice)) => nodes::list::nodes(choice, &load()?),
-            Some(NodeCommand::Pod(choice)) => nodes::pod::shell(choice),
-            Some(NodeCommand::Step(choice)) => Err(nodes::step::shell(choice)),
-            Some(NodeCommand::Drain { .. }) | None => match &choice.purge {
-                Some(home) => cache::purge_here(&load()?, home),
-                None => node::execute(&choice, options),
-            },
+        Command::Node(choice) => match (&choice.command, &choice.purge) {
+            (Some(NodeCommand::Edit(command)), _) => return nodes::execute(command, &load()?),
+            (Some(NodeCommand::List(choice)), _) => nodes::list::nodes(choice, &load()?),
+            (Some(NodeCommand::Pod(choice)), _) => nodes::pod::shell(choice),
+            (Some(NodeCommand::Step(choice)), _) => Err(nodes::step::shell(choice)),
+            (Some(NodeCommand::Drain { .. }) | None, Some(home)) => cache::purge_here(&load()?, home),
+            (Some(NodeCommand::Drain { .. }) | None, None) => node::execute(&choice, options),
         },
         Command::Agent(agent) => match agent.command.unwrap_or(AgentCommand::Run(agent.run)) {
             AgentCommand::Run(run) => agent::run(&Settings::of_command(&Options {
@@ -164,33 +161,29 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 log: run.log,
                 ..options
             })?),
-            AgentCommand::Start => hub::connect(&load()?).map(|_| 0),
+            AgentCommand::Start => hub::connect(&load()?, None).map(drop),
             AgentCommand::Reload => agent::reload(&load()?),
             AgentCommand::Stop { force } => agent::stop(&load()?, force),
             AgentCommand::Status { json } => agent::status(&load()?, json),
         },
-        Command::Key(choice) => nodes::key::key(&load()?, choice.fingerprint),
-        Command::Trust(choice) => nodes::trust::trust(&load()?, choice),
+        Command::Key(choice) => nodes::trust::key(&load()?, choice.fingerprint),
+        Command::Trust(choice) => return nodes::trust::trust(&load()?, choice),
         Command::Doctor(choice) => {
             afield_linux::features::check_doctor().map_err(Failure::internal)?;
-            doctor::doctor(&choice, &load()?)
+            return doctor::doctor(&choice, &load()?);
         }
         Command::Syscalls(choice) => syscalls::syscalls(&choice),
-        Command::Config(choice) => match choice.command {
-            ConfigCommand::Show => output(&load()?.to_string()).map(|()| 0),
-        },
+        Command::Config(ConfigCommand::Show) => output(&load()?.to_string()),
         Command::Setup(choice) if choice.apparmor => apparmor::install(choice.prefix.as_deref()),
         Command::Setup(choice) => match &choice.jupyter {
             Some(node) => jupyter::install(node, &choice.python, choice.prefix, &load()?),
             None => install::setup(choice.prefix),
         },
-        Command::Version => output(&format!("afield {}\n", *cli::VERSION)).map(|()| 0),
-        Command::Bench(choice) => bench::bench(&choice).map(|()| 0),
+        Command::Version => output(&format!("afield {}\n", *cli::VERSION)),
+        Command::Bench(choice) => bench::bench(&choice),
         Command::BenchWork { work, port } => {
-            match afield_bench::do_work(work, port).map_err(Failure::internal)? {
-                Some(ns) => output(&format!("{ns}\n")).map(|()| 0),
-                None => Ok(0),
-            }
+            let time = afield_bench::do_work(work, port).map_err(Failure::internal)?;
+            time.map_or(Ok(()), |ns| output(&format!("{ns}\n")))
         }
         Command::BenchHold { mebibytes, writes } => done(afield_bench::hold(mebibytes, writes)),
         Command::BenchCompute { mebibytes } => done(afield_bench::compute(mebibytes)),
@@ -213,19 +206,20 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 afield_bench::LinkProfile { delay, rate },
             ))
         }
-    }
+    };
+    result.map(|()| 0)
 }
 
-fn done<T>(result: Result<T, impl std::fmt::Display>) -> Result<u8, Failure> {
-    result.map(|_| 0).map_err(Failure::internal)
+fn done<T>(result: Result<T, impl Display>) -> Result<(), Failure> {
+    result.map(drop).map_err(Failure::internal)
 }
 
-fn explain(choice: cli::Explain, settings: Settings) -> Result<u8, Failure> {
+fn explain(choice: cli::Explain, settings: Settings) -> Result<(), Failure> {
     let (pid, settings) = match choice.subject {
         Some(Subject::Process(pid)) => checkpoint::follow(pid, settings)?,
         Some(Subject::Program(name)) => (events::latest_run(&settings.runtime(), &name)?, settings),
         None if choice.shortcuts => return shortcuts::shortcuts(&settings, choice.json),
         None => return programs::programs(&settings, choice.json),
     };
-    explain::explain(&settings, pid, choice.json)
+    output(&explain::report(&settings.runtime(), pid, choice.json)?)
 }

@@ -8,6 +8,13 @@ use afield_proto::place::{Place, Shell, is_ssh};
 /// `srun`.
 pub const IDLE_SECONDS: u32 = 60;
 
+/// A key of a node's table, and its value in TOML syntax.
+pub type Key = (&'static str, String);
+
+pub fn key(name: &'static str, value: impl Into<toml::Value>) -> Key {
+    (name, value.into().to_string())
+}
+
 /// The method of reaching a configured node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeAccess {
@@ -59,18 +66,18 @@ impl NodeAccess {
         }
     }
 
-    /// Returns the configuration keys that say how to reach this node, each with its value in TOML syntax.
-    pub fn lines(&self) -> Vec<(&'static str, String)> {
+    /// Returns the configuration keys that say how to reach this node.
+    pub fn lines(&self) -> Vec<Key> {
         match self {
-            Self::Address(address) => vec![("address", toml::Value::from(address.as_str()).to_string())],
+            Self::Address(address) => vec![key("address", address.as_str())],
             Self::Command {
                 words,
                 count,
                 idle_seconds,
             } => vec![
-                ("command", toml::Value::from(words.clone()).to_string()),
-                ("count", count.to_string()),
-                ("idle_seconds", idle_seconds.to_string()),
+                key("command", words.clone()),
+                key("count", *count),
+                key("idle_seconds", *idle_seconds),
             ],
         }
     }

@@ -1,4 +1,7 @@
 //! Adds, changes and removes `[node.NAME]` tables in the configuration file. All other lines keep their bytes.
+//!
+//! `toml_edit` cannot take the place of this module: it rejects a size without quotes, tells `[Node.a]` from `[node.a]`, and
+//! may reorder dotted keys.
 
 use std::ops::Range;
 use std::path::Path;
@@ -7,32 +10,33 @@ use afield_link::secure::files::{self, FileError, OthersAccess};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::access::Key;
 use super::spelling::{fold_case, quote_sizes};
 use super::{ConfigError, file};
 
-/// Adds the node `name` to the configuration file at `path`. `keys` lists the node's settings, with values in
-/// TOML syntax.
-pub fn add_node(path: &Path, name: &str, keys: &[(&str, String)]) -> Result<(), ConfigError> {
+/// Replaces the text of the file at `path` with what `edit` makes of it, and returns whether that differs.
+fn change(path: &Path, edit: impl FnOnce(&str) -> Result<String, ConfigError>) -> Result<bool, ConfigError> {
     files::change_with(path, OthersAccess::Anything, |text| {
-        Ok((with_node(path, text, name, keys)?, ()))
+        let new = edit(text)?;
+        let differs = new != text;
+        Ok((new, differs))
     })
+}
+
+/// Adds the node `name` to the configuration file at `path`.
+pub fn add_node(path: &Path, name: &str, keys: &[Key]) -> Result<(), ConfigError> {
+    change(path, |text| with_node(path, text, name, keys)).map(drop)
 }
 
 /// Removes the node `name` from the configuration file, and returns whether the file changed. With
 /// `with_default`, also removes the `on` key if that key makes this node the default.
 pub fn remove_node(path: &Path, name: &str, with_default: bool) -> Result<bool, ConfigError> {
-    files::change_with(path, OthersAccess::Anything, |text| {
-        let new = without_node(path, text, name, with_default)?;
-        let found = new != text;
-        Ok((new, found))
-    })
+    change(path, |text| without_node(path, text, name, with_default))
 }
 
 /// Makes `name` the node for jobs without `--on`.
 pub fn set_default(path: &Path, name: &str) -> Result<(), ConfigError> {
-    files::change_with(path, OthersAccess::Anything, |text| {
-        Ok((with_default(path, text, name)?, ()))
-    })
+    change(path, |text| with_default(path, text, name)).map(drop)
 }
 
 fn with_default(path: &Path, text: &str, name: &str) -> Result<String, ConfigError> {
@@ -53,91 +57,60 @@ fn with_default(path: &Path, text: &str, name: &str) -> Result<String, ConfigErr
 }
 
 /// Adds each value to the list of that key in the table of the restricted node `name`.
-pub fn extend_lists(path: &Path, name: &str, additions: &[(&str, String)]) -> Result<(), ConfigError> {
-    files::change_with(path, OthersAccess::Anything, |text| {
-        let mut text = text.to_owned();
-        for (key, value) in additions {
-            text = with_item(path, &text, name, key, value)?;
-        }
-        Ok((text, ()))
-    })
+pub fn extend_lists(path: &Path, name: &str, additions: &[Key]) -> Result<(), ConfigError> {
+    let add = |text: String, (key, value): &Key| with_item(path, &text, name, key, value);
+    change(path, |text| additions.iter().try_fold(text.to_owned(), add)).map(drop)
 }
 
 fn with_item(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Result<String, ConfigError> {
     let value = toml::Value::from(value);
     let source = quote_sizes(text);
-    let edit = |node: DeTable<'_>| match node.get(key) {
+    let edit = |node: &DeTable<'_>| match node.get(key) {
         Some(list) => Some(match list.get_ref().as_array().and_then(|items| items.last()) {
             Some(last) => (last.span().end..last.span().end, format!(", {value}")),
             None => (list.span().start + 1..list.span().start + 1, value.to_string()),
         }),
-        None => new_key(&source, &node, &["restrict"], key, &format!("[{value}]")),
+        None => new_key(&source, node, &["restrict"], key, &format!("[{value}]")),
     };
 
-    node_table(&source, name)
-        .and_then(edit)
-        .and_then(|edit| splice(text, &source, edit))
-        .filter(|new| {
-            file::parse(path, &quote_sizes(new)).is_ok_and(|file| file.restricted.contains_key(name))
-        })
-        .ok_or_else(|| {
-            refusal(
-                path,
-                format!("cannot change node `{name}`: add {value} to its `{key}` with an editor"),
-            )
-        })
-}
-
-/// A new value for a key in a node's table.
-#[derive(Debug)]
-pub struct KeyChange<'a> {
-    pub node: &'a str,
-    pub key: &'a str,
-    /// In TOML syntax.
-    pub value: String,
+    let is_restricted = |new: &String| {
+        file::parse(path, &quote_sizes(new)).is_ok_and(|file| file.restricted.contains_key(name))
+    };
+    let why = format!("cannot change node `{name}`: add {value} to its `{key}` with an editor");
+    let new = edit_node(text, &source, name, edit).filter(is_restricted);
+    new.ok_or_else(|| refusal(path, why))
 }
 
 /// Sets keys in the tables of the named nodes, all or none. `address` and `command` replace each other.
-pub fn set_keys(path: &Path, changes: &[KeyChange<'_>]) -> Result<(), ConfigError> {
-    files::change_with(path, OthersAccess::Anything, |text| {
-        let mut text = text.to_owned();
-        for KeyChange { node, key, value } in changes {
-            text = with_value(path, &text, node, key, value)?;
-        }
-        Ok((text, ()))
-    })
+pub fn set_keys(path: &Path, changes: &[(&str, Key)]) -> Result<(), ConfigError> {
+    let set = |text: String, (node, (key, value)): &(&str, Key)| with_value(path, &text, node, key, value);
+    change(path, |text| changes.iter().try_fold(text.to_owned(), set)).map(drop)
 }
 
 fn with_value(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Result<String, ConfigError> {
     const ACCESS: [&str; 2] = ["address", "command"];
     let source = quote_sizes(text);
-    let edit = |node: DeTable<'_>| {
-        let replaced = if ACCESS.contains(&key) {
-            &ACCESS[..]
-        } else {
-            &[key]
-        };
+    let edit = |node: &DeTable<'_>| {
+        let is_access = ACCESS.contains(&key);
+        let replaced = if is_access { &ACCESS[..] } else { &[key] };
         match replaced.iter().find_map(|old| node.get_key_value(*old)) {
             Some((old, old_value)) => {
                 Some((old.span().start..old_value.span().end, format!("{key} = {value}")))
             }
-            None => new_key(&source, &node, &ACCESS, key, value),
+            None => new_key(&source, node, &ACCESS, key, value),
         }
     };
 
-    let new = node_table(&source, name)
-        .and_then(edit)
-        .and_then(|edit| splice(text, &source, edit))
-        .ok_or_else(|| {
-            refusal(
-                path,
-                format!("cannot change node `{name}`: set its `{key}` to {value} with an editor"),
-            )
-        })?;
+    let failed = format!("cannot change node `{name}`");
+    let why = format!("{failed}: set its `{key}` to {value} with an editor");
+    let new = edit_node(text, &source, name, edit).ok_or_else(|| refusal(path, why))?;
+    validated(path, new, &failed)
+}
+
+/// Returns the `new` text if it is a valid configuration. Otherwise the message begins with `failed`.
+fn validated(path: &Path, new: String, failed: &str) -> Result<String, ConfigError> {
     match file::parse(path, &quote_sizes(&new)) {
-        Err(ConfigError::File { message, .. }) => {
-            Err(refusal(path, format!("cannot change node `{name}`: {message}")))
-        }
+        Err(ConfigError::File { message, .. }) => Err(refusal(path, format!("{failed}: {message}"))),
         parsed => parsed.map(|_| new),
     }
 }
@@ -145,15 +118,10 @@ fn with_value(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Re
 /// A range of the text with quoted sizes, and its replacement.
 type Edit = (Range<usize>, String);
 
-fn node_table<'a>(source: &'a str, name: &str) -> Option<DeTable<'a>> {
+/// Parses `source` with its keys in lower case.
+fn root_table(source: &str) -> Option<DeTable<'_>> {
     let mut root = DeTable::parse(source).ok()?.into_inner();
-    fold_case(&mut root, false).ok()?;
-    root.get("node")?
-        .get_ref()
-        .get(name)?
-        .get_ref()
-        .as_table()
-        .cloned()
+    fold_case(&mut root, false).ok().map(|()| root)
 }
 
 fn line_start(text: &str, offset: usize) -> usize {
@@ -176,8 +144,15 @@ fn new_key(source: &str, node: &DeTable<'_>, neighbors: &[&str], key: &str, valu
     Some((start..start, insertion))
 }
 
-/// Applies an edit of `source` to `text`, in which the lines with sizes are shorter.
-fn splice(text: &str, source: &str, (range, replacement): Edit) -> Option<String> {
+/// Applies an edit of the table of node `name` in `source` to `text`, in which the lines with sizes are shorter.
+fn edit_node(
+    text: &str,
+    source: &str,
+    name: &str,
+    edit: impl Fn(&DeTable<'_>) -> Option<Edit>,
+) -> Option<String> {
+    let root = root_table(source)?;
+    let (range, replacement) = edit(root.get("node")?.get_ref().get(name)?.get_ref().as_table()?)?;
     let in_text = |offset: usize| {
         let earlier_lines = text
             .split_inclusive('\n')
@@ -188,7 +163,7 @@ fn splice(text: &str, source: &str, (range, replacement): Edit) -> Option<String
     Some(format!("{before}{replacement}{after}"))
 }
 
-fn with_node(path: &Path, text: &str, name: &str, keys: &[(&str, String)]) -> Result<String, ConfigError> {
+fn with_node(path: &Path, text: &str, name: &str, keys: &[Key]) -> Result<String, ConfigError> {
     let separator = match text.chars().last() {
         None => "",
         Some('\n') => "\n",
@@ -196,31 +171,18 @@ fn with_node(path: &Path, text: &str, name: &str, keys: &[(&str, String)]) -> Re
     };
     let mut new = format!("{text}{separator}[node.{}]\n", file::key_text(name));
     new.extend(keys.iter().map(|(key, value)| format!("{key} = {value}\n")));
-    match file::parse(path, &quote_sizes(&new)) {
-        Err(ConfigError::File { message, .. }) => {
-            Err(refusal(path, format!("cannot add node `{name}`: {message}")))
-        }
-        parsed => parsed.map(|_| new),
-    }
+    validated(path, new, &format!("cannot add node `{name}`"))
 }
 
 fn without_node(path: &Path, text: &str, name: &str, with_default: bool) -> Result<String, ConfigError> {
-    let by_hand = || {
-        refusal(
-            path,
-            format!("node `{name}` shares a line with other settings: remove it with an editor"),
-        )
-    };
+    let why = format!("node `{name}` shares a line with other settings: remove it with an editor");
+    let by_hand = || refusal(path, why.clone());
     let source = quote_sizes(text);
     let mut expected = file::parse(path, &source)?.nodes;
     expected.remove(name);
-    let mut root = DeTable::parse(&source).map_err(|_| by_hand())?.into_inner();
-    fold_case(&mut root, false).map_err(|_| by_hand())?;
+    let root = root_table(&source).ok_or_else(by_hand)?;
     let mut spans = Vec::new();
-    if let Some(node) = root
-        .get("node")
-        .and_then(|nodes| nodes.get_ref().as_table()?.get(name))
-    {
+    if let Some(node) = root.get("node").and_then(|nodes| nodes.get_ref().get(name)) {
         collect_spans(node, &mut spans);
     }
     let default = root

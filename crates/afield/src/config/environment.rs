@@ -6,6 +6,9 @@ use afield_link::shortcuts::{Shortcuts, UnknownShortcut};
 
 use super::{ConfigError, Environment, GRACE_SECONDS_MAX, READERS_MAX, Setting, Settings, Source, file};
 
+/// The value of an environment variable, if it has one.
+type Variable<T> = Result<Option<T>, ConfigError>;
+
 /// The sources of settings, other than options.
 pub(super) struct Sources<'a> {
     pub environment: Environment<'a>,
@@ -18,7 +21,7 @@ impl Sources<'_> {
     pub fn get<T>(
         &self,
         name: &'static str,
-        parse: impl Fn(Environment<'_>, &'static str) -> Result<Option<T>, ConfigError>,
+        parse: impl Fn(Environment<'_>, &'static str) -> Variable<T>,
         entry: file::Entry<T>,
         default: T,
     ) -> Result<Setting<T>, ConfigError> {
@@ -31,99 +34,82 @@ impl Sources<'_> {
     }
 }
 
-pub(super) fn path(environment: Environment<'_>, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
-    Ok(environment(name)
-        .filter(|value| !value.is_empty())
-        .map(super::absolute))
+pub(super) fn path(environment: Environment<'_>, name: &'static str) -> Variable<PathBuf> {
+    Ok(environment(name).filter(|it| !it.is_empty()).map(super::absolute))
 }
 
-pub(super) fn text(environment: Environment<'_>, name: &'static str) -> Result<Option<String>, ConfigError> {
-    match environment(name) {
-        None => Ok(None),
-        Some(value) if value.is_empty() => Ok(None),
-        Some(value) => value.into_string().map(Some).map_err(|_| ConfigError::Value {
-            name,
-            message: "not UTF-8".to_owned(),
-        }),
-    }
+/// Parses a variable, unless it is unset or empty.
+fn parsed<T>(
+    environment: Environment<'_>,
+    name: &'static str,
+    parse: impl FnOnce(&str) -> Result<T, String>,
+) -> Variable<T> {
+    let value = environment(name).filter(|value| !value.is_empty());
+    let parsed = value.map(|value| parse(value.to_str().ok_or("not UTF-8")?));
+    parsed
+        .transpose()
+        .map_err(|message| ConfigError::Value { name, message })
+}
+
+pub(super) fn text(environment: Environment<'_>, name: &'static str) -> Variable<String> {
+    parsed(environment, name, |text| Ok(text.to_owned()))
 }
 
 /// Parses an environment variable as a comma-separated list.
-pub(super) fn names(
-    environment: Environment<'_>,
-    name: &'static str,
-) -> Result<Option<Vec<String>>, ConfigError> {
-    let names = |text: String| text.split(',').map(|name| name.trim().to_owned()).collect();
-    Ok(text(environment, name)?.map(names))
+pub(super) fn names(environment: Environment<'_>, name: &'static str) -> Variable<Vec<String>> {
+    let names = |text: &str| Ok(text.split(',').map(|name| name.trim().to_owned()).collect());
+    parsed(environment, name, names)
 }
 
 /// Validates the names in `files.shortcuts_off`.
 pub(super) fn shortcuts(names: Setting<Vec<String>>) -> Result<Setting<Shortcuts>, ConfigError> {
     let Setting { value, source } = names;
+    let name = match source {
+        Source::Environment(name) => name,
+        _ => "files.shortcuts_off",
+    };
     let value = value
         .join(",")
         .parse()
-        .map_err(|error: UnknownShortcut| ConfigError::Value {
-            name: match source {
-                Source::Environment(name) => name,
-                _ => "files.shortcuts_off",
-            },
-            message: error.to_string(),
-        })?;
+        .map_err(|error: UnknownShortcut| error.to_string());
+    let value = value.map_err(|message| ConfigError::Value { name, message })?;
     Ok(Setting { value, source })
 }
 
-pub fn boolean(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {
-    text(environment, name)?
-        .map(|text| match text.to_ascii_lowercase().as_str() {
-            "1" | "true" | "yes" | "on" => Ok(true),
-            "0" | "false" | "no" | "off" => Ok(false),
-            other => Err(ConfigError::Value {
-                name,
-                message: format!("`{other}` is neither true nor false"),
-            }),
-        })
-        .transpose()
+pub fn boolean(environment: Environment<'_>, name: &'static str) -> Variable<bool> {
+    parsed(environment, name, |text| match &*text.to_ascii_lowercase() {
+        "1" | "true" | "yes" | "on" => Ok(true),
+        "0" | "false" | "no" | "off" => Ok(false),
+        other => Err(format!("`{other}` is neither true nor false")),
+    })
 }
 
-pub(super) fn number(environment: Environment<'_>, name: &'static str) -> Result<Option<u64>, ConfigError> {
-    text(environment, name)?
-        .map(|text| {
-            text.parse().map_err(|_| ConfigError::Value {
-                name,
-                message: format!("`{text}` is not a number"),
-            })
-        })
-        .transpose()
+pub(super) fn number(environment: Environment<'_>, name: &'static str) -> Variable<u64> {
+    let parse = |text: &str| text.parse().map_err(|_| format!("`{text}` is not a number"));
+    parsed(environment, name, parse)
 }
 
-pub(super) fn size(environment: Environment<'_>, name: &'static str) -> Result<Option<u64>, ConfigError> {
-    text(environment, name)?
-        .map(|text| afield_text::size::parse(&text, super::spelling::BARE_SIZE_MIN))
-        .transpose()
-        .map_err(|message| ConfigError::Value { name, message })
+pub(super) fn size(environment: Environment<'_>, name: &'static str) -> Variable<u64> {
+    let parse = |text: &str| afield_text::size::parse(text, super::spelling::BARE_SIZE_MIN);
+    parsed(environment, name, parse)
 }
 
 /// Checks the values that an option or a variable has set. The file's parser checks the others.
 pub(super) fn check_values(settings: &Settings) -> Result<(), ConfigError> {
     let (log, readers, grace) = (&settings.log, &settings.readers, &settings.grace_seconds);
-    let outside = |value: u64, max| Some(value).filter(|value| !(1..=max).contains(value));
-    let problems = [
-        (&log.source, file::log_filter(&log.value).err()),
-        (
-            &readers.source,
-            outside(readers.value, READERS_MAX).map(file::readers_message),
-        ),
-        (
-            &grace.source,
-            outside(grace.value, GRACE_SECONDS_MAX).map(file::grace_message),
-        ),
-    ];
-
-    problems.into_iter().try_for_each(|problem| match problem {
+    let check = |source: &Source, problem| match (source, problem) {
         (Source::Environment(name) | Source::Option(name), Some(message)) => {
             Err(ConfigError::Value { name, message })
         }
         _ => Ok(()),
-    })
+    };
+    check(&log.source, file::log_filter(&log.value).err())?;
+    check(&readers.source, file::out_of_range(readers.value, READERS_MAX))?;
+    let problem = file::out_of_range(grace.value, GRACE_SECONDS_MAX).map(|_| {
+        format!(
+            "{} seconds is out of range (1 to {GRACE_SECONDS_MAX})",
+            grace.value
+        )
+    });
+    check(&grace.source, problem)
 }

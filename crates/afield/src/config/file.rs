@@ -1,7 +1,6 @@
 //! Parser for the configuration file. Any unknown key or invalid value is an error that names its line.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use afield_proto::place::{is_address, is_ssh, login_url};
@@ -13,14 +12,12 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::access::{IDLE_SECONDS, NodeAccess};
 use super::node_directories::check_saved;
+pub use super::spelling::{Entry, Invalid};
 use super::views::{ConfiguredPath, Layers, NodeRights};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source, spelling};
 
 /// Maximum number of node instances that one launch command may provide.
 const COUNT_MAX: u64 = 4096;
-
-/// An optional value with its position in the file.
-pub(super) type Entry<T> = Option<Spanned<T>>;
 
 /// The top-level table of the configuration file.
 #[derive(Debug, Default, Deserialize)]
@@ -42,7 +39,7 @@ pub struct File {
     pub contents: ContentsTable,
     pub volumes: VolumesTable,
     pub layers: Layers,
-    pub scheduling: super::scheduling::Table,
+    pub scheduling: SchedulingTable,
     node: BTreeMap<Spanned<String>, Node>,
     /// The file's `node` tables after validation, by node name.
     #[serde(skip)]
@@ -105,6 +102,17 @@ pub struct VolumesTable {
     pub directory: Entry<PathBuf>,
 }
 
+/// The `[scheduling]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct SchedulingTable {
+    pub drain_seconds: Entry<u64>,
+    pub slice_seconds: Entry<u64>,
+    #[serde(deserialize_with = "spelling::size")]
+    pub reserve_bytes: Entry<u64>,
+    pub compute_at_home: Entry<bool>,
+}
+
 /// A `[node.NAME]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
@@ -123,9 +131,6 @@ struct Node {
     signals: Entry<bool>,
     hooks: Entry<bool>,
 }
-
-/// The position of a wrong key or value, and what is wrong with it.
-pub type Invalid = (Range<usize>, String);
 
 /// Parses the configuration in `text`. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
@@ -204,9 +209,12 @@ fn check<T>(entry: &Entry<T>, problem: impl FnOnce(&T) -> Option<String>) -> Res
 }
 
 fn check_range(entry: &Entry<u64>, max: u64) -> Result<(), Invalid> {
-    check(entry, |number| {
-        (!(1..=max).contains(number)).then(|| format!("{number} is not between 1 and {max}"))
-    })
+    check(entry, |number| out_of_range(*number, max))
+}
+
+/// Returns the error message for a number that is not between 1 and `max`.
+pub fn out_of_range(number: u64, max: u64) -> Option<String> {
+    (!(1..=max).contains(&number)).then(|| format!("{number} is not between 1 and {max}"))
 }
 
 impl File {
@@ -353,27 +361,12 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
         .map_err(|error: tracing_subscriber::filter::ParseError| format!("`{text}` is not a filter: {error}"))
 }
 
-/// Returns the error message for an out-of-range `grace_seconds`. That setting is the timeout for
-/// reconnecting to a node.
-pub fn grace_message(seconds: u64) -> String {
-    format!("{seconds} seconds is out of range (1 to {GRACE_SECONDS_MAX})")
-}
-
-/// Returns the error message for an out-of-range number of reader threads.
-pub fn readers_message(value: u64) -> String {
-    format!("{value} is not between 1 and {READERS_MAX}")
-}
-
 /// Formats a TOML key, quoting it if necessary.
 pub fn key_text(key: &str) -> String {
-    let bare = !key.is_empty()
-        && key
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
-    if bare {
-        key.to_owned()
-    } else {
-        toml::Value::from(key).to_string()
+    let is_bare = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    match !key.is_empty() && key.bytes().all(is_bare) {
+        true => key.to_owned(),
+        false => toml::Value::from(key).to_string(),
     }
 }
 

@@ -4,8 +4,6 @@ use afield_proto::place::is_ssh;
 use afield_text::printable;
 use thiserror::Error;
 
-use crate::failure::Failure;
-
 /// Maximum number of machines in one list.
 const HOSTS_MAX: usize = 1024;
 
@@ -25,11 +23,7 @@ pub enum HostsError {
     Line(usize, Box<HostsError>),
 }
 
-impl From<HostsError> for Failure {
-    fn from(error: HostsError) -> Self {
-        Self::internal(error)
-    }
-}
+own!(HostsError);
 
 /// A machine to add.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,26 +67,23 @@ pub fn expand(pattern: &str) -> Result<Vec<String>, HostsError> {
             if last < first {
                 return Err(HostsError::Backwards(printable(pattern)));
             }
-            numbers.extend(
-                (first..=last)
-                    .take(HOSTS_MAX + 1)
-                    .map(|number| format!("{before}{number:0width$}")),
-            );
+            let range = (first..=last).take(HOSTS_MAX + 1);
+            numbers.extend(range.map(|number| format!("{before}{number:0width$}")));
             if names.len() * numbers.len() > HOSTS_MAX {
                 return Err(HostsError::TooMany(printable(pattern)));
             }
         }
 
-        let extended = |name: &String| {
-            numbers
-                .iter()
-                .map(|number| format!("{name}{number}"))
-                .collect::<Vec<_>>()
-        };
-        names = names.iter().flat_map(extended).collect();
+        names = product(&names, &numbers).collect();
         rest = after;
     }
     Ok(names.into_iter().map(|name| name + rest).collect())
+}
+
+/// Returns each of `starts` with each of `ends` appended.
+pub(super) fn product(starts: &[String], ends: &[String]) -> impl Iterator<Item = String> {
+    let extended = move |start| ends.iter().map(move |end| format!("{start}{end}"));
+    starts.iter().flat_map(extended)
 }
 
 /// The first and last number of a range, and the number of digits to pad to.

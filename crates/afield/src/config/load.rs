@@ -3,13 +3,14 @@
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::PathBuf;
 
+use afield_daemon::listener::DRAIN_TIME_DEFAULT;
 use afield_linux::xdg::Base;
 use afield_proto::runtime::RuntimeDir;
+use afield_text::file::decode;
 
 use super::environment::{self, Sources, boolean, names, number, path, size, text};
 use super::file::{self, File};
-use super::scheduling::Scheduling;
-use super::{ConfigError, Environment, Options, Settings, slurm, spelling};
+use super::{ConfigError, Environment, Options, Scheduling, Settings, slurm, spelling};
 
 /// Default timeout for reconnecting to a node. A node that is not on the user's own account allows less.
 const GRACE_SECONDS_DEFAULT: u64 = 7 * 86_400;
@@ -49,11 +50,13 @@ impl Settings {
     /// Takes each value from its variable, the file, or else its default.
     #[rustfmt::skip]
     fn merge(file: File, from: &Sources<'_>) -> Result<Self, ConfigError> {
-        let File { agent, files, contents, .. } = file;
+        let File { agent, files, contents, scheduling, .. } = file;
         let caches = Base::Cache.own_directory(from.environment);
         let data = Base::Data.own_directory(from.environment);
         let runtime = RuntimeDir::from_environment().path().to_owned();
         let shortcuts_off = from.get("AFIELD_FILES_SHORTCUTS_OFF", names, files.shortcuts_off, Vec::new())?;
+        // A login machine shares its configuration with the machines on which batch scripts run.
+        let computes = scheduling.compute_at_home.filter(|_| (from.environment)("SLURMD_NODENAME").is_none());
 
         Ok(Self {
             file: Default::default(),
@@ -82,7 +85,12 @@ impl Settings {
             contents_bytes_max: from.get("AFIELD_CONTENTS_BYTES_MAX", size, contents.bytes_max, CONTENTS_BYTES)?,
             contents_directory: from.get("AFIELD_CONTENTS_DIRECTORY", path, contents.directory, caches.join("contents"))?,
             volumes_directory: from.get("AFIELD_VOLUMES_DIRECTORY", path, file.volumes.directory, data.join("volumes"))?,
-            scheduling: Scheduling::resolve(file.scheduling, from)?,
+            scheduling: Scheduling {
+                drain_seconds: from.get("AFIELD_SCHEDULING_DRAIN_SECONDS", number, scheduling.drain_seconds, DRAIN_TIME_DEFAULT.as_secs())?,
+                slice_seconds: from.get("AFIELD_SCHEDULING_SLICE_SECONDS", number, scheduling.slice_seconds, 0)?,
+                reserve_bytes: from.get("AFIELD_SCHEDULING_RESERVE_BYTES", size, scheduling.reserve_bytes, 0)?,
+                compute_at_home: from.get("AFIELD_SCHEDULING_COMPUTE_AT_HOME", boolean, computes, true)?,
+            },
             nodes: file.nodes,
             restricted: file.restricted,
             node_options: file.node_options,
@@ -122,10 +130,7 @@ fn read(options: &Options, environment: Environment<'_>) -> Result<(PathBuf, Opt
     let path = given.unwrap_or_else(|| Base::Config.own_directory(environment).join("config.toml"));
 
     match std::fs::File::open(&path).and_then(afield_text::file::read) {
-        Ok(bytes) => Ok((
-            path,
-            Some(spelling::quote_sizes(&afield_text::file::decode(&bytes))),
-        )),
+        Ok(bytes) => Ok((path, Some(spelling::quote_sizes(&decode(&bytes))))),
         Err(error) if is_default && matches!(error.kind(), NotFound | NotADirectory) => Ok((path, None)),
         Err(source) => Err(ConfigError::Unreadable { path, source }),
     }

@@ -15,7 +15,6 @@ pub mod node_directories;
 pub mod node_storage;
 mod nodes;
 pub mod ports;
-mod scheduling;
 mod show;
 pub mod slurm;
 mod spelling;
@@ -33,7 +32,6 @@ use afield_sched::Pins;
 use thiserror::Error;
 use tracing_subscriber::filter::Targets;
 
-use crate::failure::Failure;
 use access::NodeAccess;
 pub use nodes::Target;
 
@@ -88,11 +86,7 @@ pub enum ConfigError {
     Trust(#[from] FileError),
 }
 
-impl From<ConfigError> for Failure {
-    fn from(error: ConfigError) -> Self {
-        Self::internal(error)
-    }
-}
+own!(ConfigError);
 
 /// The origin of a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -217,7 +211,7 @@ pub struct Settings {
     pub volumes_directory: Setting<PathBuf>,
     /// The `[scheduling]` settings: the time allowed for evacuating a node, the job queue's time slice, and
     /// the memory that home keeps free.
-    pub scheduling: scheduling::Scheduling,
+    pub scheduling: Scheduling,
     /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
     /// The permissions of each node with `restrict = true`, by node name. They cover home's files, network
@@ -239,16 +233,25 @@ pub struct Settings {
     pub cache_directory: PathBuf,
 }
 
+/// The effective values of the `[scheduling]` table.
+#[derive(Debug, Clone)]
+pub struct Scheduling {
+    /// Time that a node gives its guests to leave after `SIGTERM`.
+    pub drain_seconds: Setting<u64>,
+    /// Seconds that a job started from the job queue may run before a waiting job of the same priority
+    /// preempts it; 0 means no limit.
+    pub slice_seconds: Setting<u64>,
+    /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
+    /// when it runs short of memory. With 0, afield chooses the amount.
+    pub reserve_bytes: Setting<u64>,
+    /// If false, work waits for a node instead of running on this machine.
+    pub compute_at_home: Setting<bool>,
+}
+
 /// A function that looks up environment variables.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 impl Settings {
-    /// Returns the grace period if the user has set one. The default depends on whose machine the node is.
-    pub fn explicit_grace(&self) -> Option<std::time::Duration> {
-        let Setting { value, source } = &self.grace_seconds;
-        (*source != Source::Default).then(|| std::time::Duration::from_secs(*value))
-    }
-
     /// Returns the user's per-program overrides for `--spread`. They name the programs that must stay at home
     /// (`stay`) and those that should run on nodes (`go`).
     pub fn pins(&self) -> Pins {

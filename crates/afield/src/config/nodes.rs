@@ -21,18 +21,21 @@ impl Target {
     /// Lists the nodes that this target stands for, with their names. A single node is called `name`; the
     /// nodes of a pool are called `name.1`, `name.2` and so on. The list is empty if the target is home.
     pub fn places(self, name: &str) -> Vec<NamedNode> {
+        let named = |place, name| NamedNode { place, name };
         match self {
             Self::Home => Vec::new(),
-            Self::Node(place) => vec![NamedNode {
-                place,
-                name: name.to_owned(),
-            }],
+            Self::Node(place) => vec![named(place, name.to_owned())],
             Self::Any(place, count) => (1..=count)
-                .map(|instance| NamedNode {
-                    place: place.instance(instance),
-                    name: format!("{name}.{instance}"),
-                })
+                .map(|instance| named(place.instance(instance), format!("{name}.{instance}")))
                 .collect(),
+        }
+    }
+
+    /// Returns the node, or the first instance if a launch command provides several. `None` is home.
+    pub fn first_place(self) -> Option<Place> {
+        match self {
+            Self::Home => None,
+            Self::Node(place) | Self::Any(place, _) => Some(place),
         }
     }
 }
@@ -48,6 +51,16 @@ impl Settings {
     /// Resolves the `on` setting to the location at which jobs run.
     pub fn target(&self) -> Result<Target, ConfigError> {
         self.target_of(&self.on.value)
+    }
+
+    /// Lists the nodes that the `on` setting names.
+    pub fn target_nodes(&self) -> Result<Vec<NamedNode>, ConfigError> {
+        self.nodes_named(&self.on.value)
+    }
+
+    /// Lists the nodes that a name or an address stands for. There are none for home.
+    pub fn nodes_named(&self, name: &str) -> Result<Vec<NamedNode>, ConfigError> {
+        Ok(self.target_of(name)?.places(name))
     }
 
     /// Returns whether afield is to choose among the saved nodes. A node that is named `any` takes precedence.
@@ -191,27 +204,24 @@ impl Settings {
             return Ok(Target::Node(Place::Ssh(url, String::new())));
         }
         // Use the key trusted under this name, but prefer the address in the configuration.
-        let address = match (configured, by_name) {
-            (Some(address), _) => Some(address),
-            (None, Some(node)) => Some(node.address.as_str()),
-            (None, None) if is_address(name) => Some(name),
-            (None, None) if name.contains(':') => return Err(ConfigError::Address(name.to_owned())),
-            (None, None) => None,
+        let address = configured.or(by_name.map(|node| node.address.as_str()));
+        let (address, name) = match address.or(is_address(name).then_some(name)) {
+            Some(address) => (address.to_owned(), name.to_owned()),
+            None => return Err(self.unknown(name, trusted)),
         };
-        if let Some(address) = address {
-            let node = by_name
-                .or_else(|| trusted.at(address))
-                .ok_or_else(|| ConfigError::Untrusted {
-                    name: name.to_owned(),
-                    address: address.to_owned(),
-                })?;
-            return Ok(Target::Node(Place::Tcp {
-                address: address.to_owned(),
-                key: node.key,
-            }));
+        match by_name.or_else(|| trusted.at(&address)).map(|node| node.key) {
+            Some(key) => Ok(Target::Node(Place::Tcp { address, key })),
+            None => Err(ConfigError::Untrusted { name, address }),
+        }
+    }
+
+    /// Returns the error for a `name` that stands for no node.
+    fn unknown(&self, name: &str, trusted: &TrustedNodes) -> ConfigError {
+        if name.contains(':') {
+            return ConfigError::Address(name.to_owned());
         }
         if name.contains(',') {
-            return Err(ConfigError::Several(afield_text::printable(name)));
+            return ConfigError::Several(afield_text::printable(name));
         }
         let mut known: Vec<&str> = RESERVED_NAMES.into_iter().collect();
         known.extend(self.nodes.keys().map(String::as_str));
@@ -220,10 +230,8 @@ impl Settings {
                 known.push(&node.name);
             }
         }
-        Err(ConfigError::UnknownNode {
-            name: name.to_owned(),
-            known: known.join(", "),
-        })
+        let (name, known) = (name.to_owned(), known.join(", "));
+        ConfigError::UnknownNode { name, known }
     }
 
     /// Looks up the configured node `name`, which is started through ssh or a command such as `srun`. If one

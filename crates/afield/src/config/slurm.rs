@@ -153,9 +153,8 @@ pub fn host_names(list: &str) -> Option<Vec<String>> {
         let mut names = vec![String::new()];
         while let Some((text, after)) = rest.split_once('[') {
             let (ranges, after) = after.split_once(']')?;
-            let numbers = numbers(ranges)?;
-            let longer = (names.iter())
-                .flat_map(|name| numbers.iter().map(move |number| format!("{name}{text}{number}")));
+            let ends = Vec::from_iter(numbers(ranges)?.iter().map(|number| format!("{text}{number}")));
+            let longer = hosts::product(&names, &ends);
             (names, rest) = (longer.take(MACHINES_MAX).collect(), after);
         }
         let room = MACHINES_MAX - all.len();

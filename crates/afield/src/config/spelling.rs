@@ -5,7 +5,11 @@ use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::file::{Entry, Invalid};
+/// An optional value with its position in the file.
+pub type Entry<T> = Option<Spanned<T>>;
+
+/// The position of a wrong key or value, and what is wrong with it.
+pub type Invalid = (std::ops::Range<usize>, String);
 
 /// The configuration file's TOML tables whose keys are user-chosen names. Such keys are not converted to
 /// lower case.

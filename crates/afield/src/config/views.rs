@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use afield_confine::grant::{Grant, variable};
 use afield_confine::paths::protection;
-use afield_proto::place::{NamedNode, Place};
+use afield_proto::place::Place;
 use afield_view::Rules;
 use serde::{Deserialize, Serialize};
 
@@ -110,13 +110,11 @@ impl Settings {
     pub fn grant(&self, place: &Place) -> Option<Grant> {
         let mut loaded = None;
         let (name, rights) = self.restricted.iter().find(|(name, _)| {
-            let places = self
-                .target_among(name, &mut loaded)
-                .map(|target| target.places(name))
-                .unwrap_or_default();
-            places
+            let nodes = self.target_among(name, &mut loaded).map(|it| it.places(name));
+            nodes
                 .iter()
-                .any(|NamedNode { place: other, .. }| is_same_node(place, other))
+                .flatten()
+                .any(|node| is_same_node(place, &node.place))
         })?;
         let paths = |paths: &[ConfiguredPath]| paths.iter().map(|path| path.0.clone()).collect();
         Some(Grant {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use afield_link::control::{Availability, Load};
 use afield_proto::client;
 use afield_proto::place::{NamedNode, Place};
+use afield_proto::reports::NodeState;
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
 
@@ -14,6 +15,16 @@ use crate::failure::Failure;
 
 /// Maximum time to wait for the nodes' load reports.
 const ASK_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Returns whether a command such as `srun` provides `node`. Asking such a node anything would allocate it.
+pub fn is_provided(node: &NamedNode) -> bool {
+    matches!(node.place, Place::Shell(_))
+}
+
+/// Returns the load of a node that takes jobs.
+fn open_load(state: &NodeState) -> Option<&Load> {
+    state.load.iter().find(|it| it.openness != Availability::Draining)
+}
 
 /// Replaces `any` or a range in the setting `on` by the saved node with the most free computing power.
 pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
@@ -27,23 +38,11 @@ pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
     };
 
     // Asking a node that a command provides would allocate it, so it is the last resort.
-    let (provided, saved): (Vec<_>, Vec<_>) = settings
-        .any_places()?
-        .into_iter()
-        .partition(|node| matches!(node.place, Place::Shell(_)));
-    let states = client::nodes(
-        &Agent::of(&settings).start_for_job()?,
-        saved.clone(),
-        OPTIONAL_TIME_MAX,
-    )?;
+    let (provided, saved): (Vec<_>, Vec<_>) = settings.any_places()?.into_iter().partition(is_provided);
+    let runtime = Agent::of(&settings).start_for_job()?;
+    let states = client::nodes(&runtime, saved.clone(), OPTIONAL_TIME_MAX)?;
 
-    let usable = states
-        .iter()
-        .zip(&saved)
-        .filter_map(|(state, node)| match &state.load {
-            Ok(load) if load.openness != Availability::Draining => Some((load, node)),
-            _ => None,
-        });
+    let usable = std::iter::zip(&states, &saved).filter_map(|(state, node)| Some((open_load(state)?, node)));
     let is_open = |load: &Load| load.openness == Availability::Open;
     // On a full node, a job still gets a share of a CPU.
     let power = |load: &Load| {
@@ -57,9 +56,7 @@ pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
     });
 
     let NamedNode { name, .. } = best.map(|(_, node)| node).or(provided.first()).ok_or_else(|| {
-        Failure::internal(format!(
-            "no {subject} takes jobs now (see `afield nodes`); `--on home` uses this machine"
-        ))
+        failure!("no {subject} takes jobs now (see `afield nodes`); `--on home` uses this machine")
     })?;
     Ok(settings.on_node(name))
 }
@@ -69,20 +66,10 @@ pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
 /// Nodes launched by a command such as `srun` are omitted, since querying their load would launch them.
 /// However, if the job's previous node `last` is such a node, it is appended without a query.
 pub fn rank(runtime: &RuntimeDir, last: Option<&Place>, candidates: &[NamedNode]) -> Vec<NamedNode> {
-    // Asking a node that a command provides would allocate it.
-    let (provided, nodes): (Vec<_>, Vec<_>) = candidates
-        .iter()
-        .cloned()
-        .partition(|node| matches!(node.place, Place::Shell(_)));
+    let (provided, nodes): (Vec<_>, Vec<_>) = candidates.iter().cloned().partition(is_provided);
     let states = client::nodes(runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
     let mut ranked: Vec<_> = std::iter::zip(nodes, states)
-        .filter_map(|(node, state)| {
-            let load = state
-                .load
-                .ok()
-                .filter(|load| load.openness != Availability::Draining)?;
-            Some((f64::from(load.cpus) - load.busy, node))
-        })
+        .filter_map(|(node, state)| open_load(&state).map(|load| (f64::from(load.cpus) - load.busy, node)))
         .collect();
     ranked.sort_by(|(one, _), (other, _)| other.total_cmp(one));
     let again = provided.into_iter().filter(|node| Some(&node.place) == last);

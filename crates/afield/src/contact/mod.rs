@@ -17,7 +17,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_proto::ssh::connect_on_terminal;
 
 use crate::config::{Settings, hosts};
-use crate::failure::{Failure, error_text};
+use crate::failure::{Failure, at};
 
 /// How long to wait for a node that the user has named.
 pub const NAMED_TIME_MAX: Duration = Duration::from_secs(30);
@@ -87,10 +87,7 @@ impl Agent {
                 && !connect_on_terminal(&url, &self.runtime.ssh_connection(&url))
                 && need == Need::Required
             {
-                return Err(Failure::internal(format!(
-                    "node {}: ssh could not log in",
-                    state.node
-                )));
+                bail!("node {}: ssh could not log in", state.node);
             }
         }
         Ok(())
@@ -130,7 +127,7 @@ impl Agent {
                 && !state.needs_prompt
                 && let Err(error) = fs::write(stamp(place), name)
             {
-                afield_proto::print_notice(format!("{}: {}", stamp(place).display(), error_text(&error)));
+                afield_proto::print_notice(at(&stamp(place))(error));
             }
         }
         Ok(nodes.into_iter().map(|node| node.place).zip(states).collect())

@@ -85,8 +85,10 @@ impl Report {
     }
 
     fn missing(&self, role: Role) -> usize {
-        let is_missing = |finding: &&Finding| finding.role == role && finding.status() == "missing";
-        self.findings.iter().filter(is_missing).count()
+        self.findings
+            .iter()
+            .filter(|finding| finding.role == role && finding.status() == "missing")
+            .count()
     }
 
     /// Formats the report as JSON.
@@ -151,8 +153,12 @@ impl Finding {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kernel = self.kernel.as_ref().map(|kernel| format!(", Linux {kernel}"));
-        let version = env!("CARGO_PKG_VERSION");
-        writeln!(f, "afield {version}{}", kernel.unwrap_or_default())?;
+        writeln!(
+            f,
+            "afield {}{}",
+            env!("CARGO_PKG_VERSION"),
+            kernel.unwrap_or_default()
+        )?;
 
         let sections = match &self.node {
             Some(name) => vec![(Role::Node, format!("Node {name}"))],

@@ -36,17 +36,14 @@ impl Container {
         let Some(container) = of_project.or(arguments.contain.then_some(given)) else {
             return match *arguments == ContainArguments::default() {
                 true => Ok(None),
-                false => Err(Failure::internal(
-                    "--publish and --home-port need --contain: without it, a job already shares localhost with this machine",
+                false => Err(failure!(
+                    "--publish and --home-port need --contain: without it, a job already shares localhost with this machine"
                 )),
             };
         };
 
-        ports::check(&container.ports.published, &container.ports.at_home).map_err(|conflict| {
-            Failure::internal(format!(
-                "{conflict}: name it only once in --publish and --home-port"
-            ))
-        })?;
+        ports::check(&container.ports.published, &container.ports.at_home)
+            .map_err(|conflict| failure!("{conflict}: name it only once in --publish and --home-port"))?;
         Ok(Some(container))
     }
 

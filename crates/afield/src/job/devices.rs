@@ -1,6 +1,5 @@
 //! Chooses a node for a job that asks for devices.
 
-use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
@@ -10,9 +9,11 @@ use afield_proto::client;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
 
+use super::plan::Plan;
 use super::queue::{self, Assignment, unavailable};
-use crate::config::{Settings, Target};
+use crate::config::Target;
 use crate::contact::Agent;
+use crate::contact::choice::is_provided;
 use crate::failure::Failure;
 
 /// Timeouts of the two attempts to find a node with the requested devices. The second attempt is made if no
@@ -25,16 +26,9 @@ const FIRST_ASK_TIME: Timer = Timer::new(
 );
 const SECOND_ASK_TIME: Duration = Duration::from_secs(30);
 
-/// Chooses a node for a job that needs devices. If `priority` is set, first waits in the job queue for
-/// exclusive use of the devices.
-pub fn place(
-    command: &[OsString],
-    priority: Option<i32>,
-    settings: &Settings,
-    request: DeviceRequest,
-) -> Result<Assignment, Failure> {
-    // Asking a node that a launch command provides would allocate it.
-    let is_provided = |node: &NamedNode| matches!(node.place, Place::Shell(_));
+/// Chooses a node for a job that needs devices. If the job is queued, first waits for exclusive use of the devices.
+pub fn place(plan: &Plan) -> Result<Assignment, Failure> {
+    let settings = &plan.settings;
 
     // Like a default node, the first of a choice is only the first candidate.
     let choice = settings.is_choice().then(|| settings.any_places()).transpose()?;
@@ -56,38 +50,29 @@ pub fn place(
     };
     known.retain(|node| !is_provided(node));
     known.sort_by_key(|node| node.name != name);
-    if is_launched || known.is_empty() && priority.is_none() {
-        let devices = request;
-        return Ok(Assignment {
-            target,
-            name,
-            devices,
-        });
+    if is_launched || known.is_empty() && plan.queue.is_none() {
+        return Ok(Assignment::new(target, &name, plan.view.devices.clone()));
     }
 
     if !known.is_empty() {
         candidates = known;
     }
     Agent::of(settings).start_for_job()?;
-    choose(command, priority, settings, &candidates, request)
+    choose(plan, &candidates)
 }
 
-/// Chooses one of `nodes` for a job that needs devices, such as GPUs. If `priority` is set, waits in the job
-/// queue for exclusive use of the devices.
+/// Chooses one of `nodes` for a job that needs devices, such as GPUs. A queued job waits for exclusive use of them.
 ///
 /// The agent must be running. `nodes` must not include a node that is launched by a command such as `srun`,
 /// because asking for its devices would launch it.
-pub fn choose(
-    command: &[OsString],
-    priority: Option<i32>,
-    settings: &Settings,
-    nodes: &[NamedNode],
-    request: DeviceRequest,
-) -> Result<Assignment, Failure> {
-    let mut candidates = suitable(&settings.runtime(), nodes, &request)?;
-    match priority {
-        Some(priority) => queue::wait(command, priority, settings, candidates, false, request),
-        None => Ok(Assignment::to_node(candidates.swap_remove(0), request)),
+pub fn choose(plan: &Plan, nodes: &[NamedNode]) -> Result<Assignment, Failure> {
+    let mut candidates = suitable(&plan.settings.runtime(), nodes, &plan.view.devices)?;
+    match plan.queue {
+        Some(_) => queue::wait(plan, candidates, false),
+        None => Ok(Assignment::to_node(
+            candidates.swap_remove(0),
+            plan.view.devices.clone(),
+        )),
     }
 }
 

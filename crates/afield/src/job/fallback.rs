@@ -6,12 +6,12 @@
 use std::time::Instant;
 
 use afield_link::control::Availability;
-use afield_proto::place::Place;
 use afield_proto::reports::NodeState;
 
 use super::resources;
 use crate::cli::Run;
 use crate::config::Settings;
+use crate::contact::choice::is_provided;
 use crate::contact::{Agent, NAMED_TIME_MAX, Need};
 use crate::failure::Failure;
 
@@ -39,12 +39,10 @@ pub fn absence(arguments: &Run, settings: &Settings) -> Result<Option<String>, F
     let is_unknown = !settings.is_any() && settings.named_nodes()?.is_empty();
     let nodes = match settings.is_choice() || is_unknown {
         true => settings.candidates()?,
-        false => settings.target()?.places(name),
+        false => settings.target_nodes()?,
     };
     let agent = Agent::of(settings);
-    let (mut launched, others): (Vec<_>, Vec<_>) = nodes
-        .into_iter()
-        .partition(|node| matches!(node.place, Place::Shell(_)));
+    let (mut launched, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(is_provided);
     let mut states = agent.ask(others, Need::Optional)?;
     if states.iter().any(|(_, state)| obstacle(state).is_none()) {
         return Ok(None);

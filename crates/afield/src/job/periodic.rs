@@ -59,10 +59,7 @@ pub fn schedule(periodic: &Periodic, name: &str, settings: &Settings) -> Result<
         is_resumed: false,
         continues_us: None,
         store: settings.store().into(),
-        node: settings
-            .target()
-            .ok()
-            .and_then(|target| target.places(&settings.on.value).into_iter().next()),
+        node: settings.target_nodes().into_iter().flatten().next(),
         config: settings.options.config.clone().map(Into::into),
     }))
 }
@@ -75,7 +72,7 @@ pub(super) fn begin(plan: &Plan, settings: &Settings) -> Result<(), Failure> {
 
     plan.needs
         .on_node(settings.saved_directories(&settings.on.value))?;
-    let places = settings.target().map(|it| it.places("")).unwrap_or_default();
+    let places = settings.target_nodes().unwrap_or_default();
     if places.iter().any(|node| settings.grant(&node.place).is_some()) {
         return Err(failure(CONFINED_CHECKPOINT));
     }

@@ -169,9 +169,7 @@ fn fix_node(arguments: &Run, needs: &Needs, settings: &Settings) -> Result<Setti
     }
 
     if resources::is_node_open(!needs.options.node_volume.is_empty(), arguments, settings)? {
-        return Err(Failure::internal(format!(
-            "{resources}: each node has its own files, so name one node with `--on`"
-        )));
+        bail!("{resources}: each node has its own files, so name one node with `--on`");
     }
     Ok(match settings.on.source {
         Source::File(_) => settings.on_node(&settings.on.value),
@@ -212,8 +210,7 @@ fn own_directories(
     };
     let checked = given.iter().map(|name| {
         let remedy = "name a directory in which the job makes files, or a file that it locks";
-        resolve(name)
-            .map_err(|error| Failure::internal(format!("--own {}: {error}; {remedy}", name.display())))
+        resolve(name).map_err(|error| failure!("--own {}: {error}; {remedy}", name.display()))
     });
 
     // The setting applies in every working directory, so its entries need not be valid here.

@@ -7,6 +7,7 @@ use afield_proto::place::{NamedNode, Place};
 
 use super::plan::Plan;
 use crate::config::Source;
+use crate::contact::choice::is_provided;
 use crate::contact::{Agent, Need};
 use crate::failure::Failure;
 use crate::sys;
@@ -31,7 +32,7 @@ pub fn before_job(plan: &Plan) -> Result<(), Failure> {
     } else if chooses {
         (settings.places(&[])?, Need::Optional)
     } else {
-        (settings.target()?.places(&settings.on.value), Need::Required)
+        (settings.target_nodes()?, Need::Required)
     };
 
     // A job that starts at once on a given node learns from the agent whether ssh must prompt.
@@ -55,8 +56,7 @@ pub fn before_job(plan: &Plan) -> Result<(), Failure> {
 fn hide_uncommon_features(agent: &Agent, mut nodes: Vec<NamedNode>) -> Result<(), Failure> {
     nodes.retain(|node| node.place != Place::Embedded);
     let count = nodes.len();
-    // Asking a node that a command provides would allocate it.
-    nodes.retain(|node| !matches!(node.place, Place::Shell(_)));
+    nodes.retain(|node| !is_provided(node));
 
     let home = afield_agent::local_cpu().features;
     let mut features: Vec<_> = agent

@@ -14,6 +14,7 @@
 //! | `--publish` or `--home-port` | each entry that has one of their ports, without a message |
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -23,7 +24,6 @@ use afield_confine::paths::enters;
 use afield_deputy::run::program;
 use afield_link::copies::Selection;
 use afield_link::ports::PortPair;
-use afield_link::resources::NodeDirectory;
 use afield_proto::print_notice;
 use afield_text::shell_word;
 use afield_view::notice_history::NoticeHistory;
@@ -232,12 +232,8 @@ impl Merger<'_> {
             let Some(target) = self.locate(entry.get_ref(), false) else {
                 continue;
             };
-            copies.extend(copy_patterns::selection(project, entry.get_ref(), &target));
-            let volume = NodeDirectory {
-                target: target.clone().into(),
-                source: None,
-                is_writable: true,
-            };
+            copies.extend(copy_patterns::selection(&project.copy, entry.get_ref(), &target));
+            let volume = resources::volume(target.clone());
 
             if let Some(why) = resources::obstacle(&volume, &view) {
                 self.note(format!(
@@ -257,26 +253,22 @@ impl Merger<'_> {
     /// Fails if home has the job's program in `volume`. The job would run an older build instead, or find none.
     fn check_program(&self, volume: &Path) -> Result<(), Failure> {
         let search = self.facts.search_path.as_deref().map(OsStrExt::as_bytes);
-        let found = self
-            .run
-            .command
-            .first()
-            .map(|name| program::find(name.as_bytes(), search));
-        let Some(Ok(path)) = found else {
+        let find = |name: &OsString| program::find(name.as_bytes(), search);
+        let Some(Ok(path)) = self.run.command.first().map(find) else {
             return Ok(());
         };
 
-        let path = absolute(std::ffi::OsString::from_vec(path));
+        let path = absolute(OsString::from_vec(path));
         let is_homes = |step: &Path| step.starts_with(volume) && !is_copy(volume, step, &self.settings.state);
         if !enters(&path, true, is_homes) {
             return Ok(());
         }
-        Err(Failure::internal(format!(
+        Err(failure!(
             "{} is hidden by a volume of {}: add --no-project to run home's program, or `--node-volume {}` to run the node's",
             path.display(),
             self.file.name(),
             shell_word(volume)
-        )))
+        ))
     }
 
     fn container(&mut self, project: &Project) -> Result<Option<Container>, Failure> {
@@ -316,7 +308,7 @@ impl Merger<'_> {
         let settings = &self.settings;
         let nodes = match settings.is_choice() || settings.on.source == Source::Default {
             true => settings.spread_nodes()?,
-            false => settings.target()?.places(&settings.on.value),
+            false => settings.target_nodes()?,
         };
         let is_granted = nodes
             .iter()

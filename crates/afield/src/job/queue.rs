@@ -1,6 +1,5 @@
 //! Waits in the job queue, for `afield run --queue`.
 
-use std::ffi::OsString;
 use std::io::Write;
 use std::time::Duration;
 
@@ -11,12 +10,14 @@ use afield_proto::queue::{Position, QueueRequest, QueueStatus};
 use afield_proto::{client, progress};
 use afield_text::counted;
 
+use super::plan::Plan;
 use crate::config::{Settings, Source, Target};
 use crate::contact::Agent;
 use crate::failure::Failure;
+use crate::output::show_progress;
 
-/// Waits in the queue until there is capacity for `command`, and returns where to run it.
-pub fn await_turn(command: &[OsString], priority: i32, settings: &Settings) -> Result<Assignment, Failure> {
+/// Waits in the queue until there is capacity for the job, and returns where to run it. `settings` name its node.
+pub fn await_turn(plan: &Plan, settings: &Settings) -> Result<Assignment, Failure> {
     let is_named = settings.on.source != Source::Default;
     let computes_at_home = settings.scheduling.compute_at_home.value;
     let (places, home_helps) = if settings.spread.value {
@@ -37,14 +38,7 @@ pub fn await_turn(command: &[OsString], priority: i32, settings: &Settings) -> R
         }
     };
     Agent::of(settings).start_for_job()?;
-    wait(
-        command,
-        priority,
-        settings,
-        places,
-        home_helps,
-        DeviceRequest::default(),
-    )
+    wait(plan, places, home_helps)
 }
 
 /// The machine on which a job starts.
@@ -56,13 +50,16 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    pub fn to_node(node: NamedNode, devices: DeviceRequest) -> Self {
-        let (target, name) = (Target::Node(node.place), node.name);
+    pub fn new(target: Target, name: &str, devices: DeviceRequest) -> Self {
         Self {
             target,
-            name,
+            name: name.to_owned(),
             devices,
         }
+    }
+
+    pub fn to_node(node: NamedNode, devices: DeviceRequest) -> Self {
+        Self::new(Target::Node(node.place), &node.name, devices)
     }
 }
 
@@ -75,19 +72,13 @@ pub fn unavailable(request: &DeviceRequest, reasons: &[(String, String)]) -> Fai
     Failure::internal(text)
 }
 
-/// Waits in the job queue until `command` may start on one of the nodes in `places`, or at home if
+/// Waits in the job queue until the job may start on one of the nodes in `places`, or at home if
 /// `home_helps` is set. The agent must be running.
-pub fn wait(
-    command: &[OsString],
-    priority: i32,
-    settings: &Settings,
-    places: Vec<NamedNode>,
-    home_helps: bool,
-    devices: DeviceRequest,
-) -> Result<Assignment, Failure> {
-    let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
+pub fn wait(plan: &Plan, places: Vec<NamedNode>, home_helps: bool) -> Result<Assignment, Failure> {
+    let (settings, devices) = (&plan.settings, &plan.view.devices);
+    let words: Vec<_> = plan.command.iter().map(|word| word.to_string_lossy()).collect();
     let request = QueueRequest {
-        priority,
+        priority: plan.queue.unwrap_or_default(),
         command: words.join(" "),
         nodes: places,
         may_run_at_home: home_helps,
@@ -100,11 +91,7 @@ pub fn wait(
     let turn = client::await_turn(&settings.runtime(), request, |position| line.show(position));
     line.end();
     match turn? {
-        QueueStatus::Begin(None) => Ok(Assignment {
-            target: Target::Home,
-            name: "home".to_owned(),
-            devices: DeviceRequest::default(),
-        }),
+        QueueStatus::Begin(None) => Ok(Assignment::new(Target::Home, "home", DeviceRequest::default())),
         QueueStatus::Begin(Some(node)) => Ok(Assignment::to_node(node, DeviceRequest::default())),
         QueueStatus::BeginWithDevices { node, devices: names } => {
             let exclusive = DeviceRequest {
@@ -119,17 +106,17 @@ pub fn wait(
                 true => ", or start the agent with a higher limit on open files (`ulimit -Hn`)",
                 false => "",
             };
-            Err(Failure::internal(format!(
+            Err(failure!(
                 "the queue is full ({}): wait until some have started{remedy}",
                 counted(limit, "job", "jobs")
-            )))
+            ))
         }
-        QueueStatus::NoDevices(reasons) => Err(unavailable(&devices, &reasons)),
-        QueueStatus::Untracked(error) => Err(Failure::internal(format!(
+        QueueStatus::NoDevices(reasons) => Err(unavailable(devices, &reasons)),
+        QueueStatus::Untracked(error) => Err(failure!(
             "the queue cannot start this job: pidfd_open: {error}; see `afield doctor` and the agent's limit on open files (`ulimit -Hn`)"
-        ))),
+        )),
         QueueStatus::Removed | QueueStatus::Waits(..) => {
-            Err(Failure::internal("removed from the queue without running"))
+            Err(failure!("removed from the queue without running"))
         }
     }
 }
@@ -187,10 +174,9 @@ impl StatusLine {
         (is_news || style == Style::InPlace).then_some(text)
     }
 
-    fn end(&mut self) {
-        let mut stderr = std::io::stderr();
+    fn end(&self) {
         if self.is_unfinished {
-            let _ = write!(stderr, "\r\x1b[K");
+            show_progress("");
         }
     }
 }

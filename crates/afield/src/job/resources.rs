@@ -2,7 +2,7 @@
 //! take such a job to another machine.
 
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use afield_link::resources::{NodeDirectory, NodeResources};
 use afield_view::{Access, View};
@@ -13,11 +13,19 @@ use crate::config::node_directories::{NONE, parse, target_of};
 use crate::config::{Settings, Source, Target};
 use crate::failure::Failure;
 
+/// Returns the volume that a job sees at `target`.
+pub fn volume(target: PathBuf) -> NodeDirectory {
+    NodeDirectory {
+        target: target.into(),
+        source: None,
+        is_writable: true,
+    }
+}
+
 /// Returns what a job asks for, on a node with the `saved` directories.
 pub fn requested(options: &ResourceOptions, saved: &[String]) -> Result<NodeResources, Failure> {
     let directory = |text: &OsStr| {
-        let parsed =
-            parse(text).map_err(|why| Failure::internal(format!("--node-dir {}: {why}", text.display())));
+        let parsed = parse(text).map_err(|why| failure!("--node-dir {}: {why}", text.display()));
         parsed.map(|it| NodeDirectory {
             target: target_of(it.target()).into(),
             ..it
@@ -25,11 +33,7 @@ pub fn requested(options: &ResourceOptions, saved: &[String]) -> Result<NodeReso
     };
     let given = options.node_dir.iter().filter(|text| *text != NONE);
     let mut directories = given.map(|text| directory(text)).collect::<Result<Vec<_>, _>>()?;
-    directories.extend(options.node_volume.iter().map(|path| NodeDirectory {
-        target: target_of(path).into(),
-        source: None,
-        is_writable: true,
-    }));
+    directories.extend(options.node_volume.iter().map(|path| volume(target_of(path))));
 
     // An option takes the place of a saved directory with the same path.
     for text in saved.iter().filter(|_| !options.node_dir.contains(&NONE.into())) {
@@ -79,9 +83,9 @@ impl Needs {
             true => ", or omit the node's saved directories with `--node-dir none`",
             false => "",
         };
-        Err(Failure::internal(format!(
+        Err(failure!(
             "a job with {resources} runs once, on one node: remove {option}{other}"
-        )))
+        ))
     }
 
     /// Adds those resources to the job's view.
@@ -93,10 +97,7 @@ impl Needs {
 
         let mut directories = view.resources.directories.iter();
         match directories.find_map(|directory| Some((directory, obstacle(directory, view)?))) {
-            Some((directory, why)) => Err(Failure::internal(format!(
-                "{directory}: {} {why}",
-                directory.target.display()
-            ))),
+            Some((directory, why)) => Err(failure!("{directory}: {} {why}", directory.target.display())),
             None => Ok(()),
         }
     }

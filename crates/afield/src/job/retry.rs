@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use afield_deputy::rerun;
 use afield_deputy::run::{self, Job, Stopped};
-use afield_link::devices::DeviceRequest;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::{client, start};
 
-use super::queue::Assignment;
-use crate::config::{Settings, Target};
-use crate::contact::choice::rank;
+use super::plan::Plan;
+use crate::config::Settings;
+use crate::contact::choice::{is_provided, rank};
 use crate::failure::Failure;
 
 /// Maximum time to wait for the agent to come up again before a job is restarted.
@@ -34,7 +33,7 @@ pub fn prepare(job: &Job, settings: &Settings) -> Result<Vec<NamedNode>, Failure
         return Ok(Vec::new());
     }
     if !job.view.is_plain() || settings.grant(&job.place).is_some() {
-        rerun::keep_agent_running(job).map_err(|error| Failure::internal(format!("--retry: {error}")))?;
+        rerun::keep_agent_running(job).map_err(|error| failure!("--retry: {error}"))?;
     }
     let mut nodes = settings.places(&[])?;
     // The job might fail for lack of rights on a restricted node that the user has not chosen.
@@ -50,13 +49,17 @@ pub fn run_again(lost: &Job, candidates: &[NamedNode], settings: &Settings, mut 
         ..lost.clone()
     };
     let name = name_of(&job);
-    let retries = job.rerun.as_ref().map_or(0, |policy| policy.retries);
-    'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
+    'lost: for _ in 0..attempts_max(&job) {
         // An agent that this process started would inherit its confinement.
         job.agent_arguments.take_if(|_| afield_deputy::is_confined());
         let may_use_home = settings.scheduling.compute_at_home.value || lost.place == Place::Embedded;
         let home = may_use_home.then(NamedNode::embedded);
-        for node in usable(&job, candidates).into_iter().chain(home) {
+        await_agent(&job);
+        // The node that failed is included if it is up again, or if a command such as `srun` can launch it again.
+        for node in rank(&job.runtime, Some(&job.place), candidates)
+            .into_iter()
+            .chain(home)
+        {
             (job.place, job.place_name) = (node.place, node.name);
             announce(&job, &why);
             if job.place == Place::Embedded && rerun::may_run_natively() && !job.stay && job.view.is_plain() {
@@ -79,51 +82,30 @@ pub fn run_again(lost: &Job, candidates: &[NamedNode], settings: &Settings, mut 
     rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
-/// Restarts a failed job on a node that provides the devices in `request`. These are the devices that the
-/// user originally asked for. If `priority` is set, the job first waits in the job queue again.
+/// Restarts a failed job on a node that provides the devices that the user originally asked for. A queued job first waits
+/// in the queue again.
 ///
 /// The job keeps its node if that node runs on the home machine or is launched by a command such as `srun`.
-pub fn run_again_with_devices(
-    mut job: Job,
-    candidates: &[NamedNode],
-    request: &DeviceRequest,
-    priority: Option<i32>,
-    settings: &Settings,
-    mut why: String,
-) -> ! {
-    let is_provided = |place: &Place| matches!(place, Place::Shell(_));
-    let candidates: Vec<_> = match job.place {
-        Place::Embedded | Place::Shell(_) => vec![NamedNode {
-            place: job.place.clone(),
-            name: job.place_name.clone(),
-        }],
-        _ => candidates
-            .iter()
-            .filter(|node| !is_provided(&node.place))
-            .cloned()
-            .collect(),
-    };
-    let (name, retries) = (
-        name_of(&job),
-        job.rerun.as_ref().map_or(0, |policy| policy.retries),
-    );
-    'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
+pub fn run_again_with_devices(mut job: Job, candidates: &[NamedNode], plan: &Plan, mut why: String) -> ! {
+    let mut candidates = candidates.to_vec();
+    candidates.retain(|node| !is_provided(node));
+    if matches!(job.place, Place::Embedded | Place::Shell(_)) {
+        let (place, name) = (job.place.clone(), job.place_name.clone());
+        candidates = vec![NamedNode { place, name }];
+    }
+    let name = name_of(&job);
+    'lost: for _ in 0..attempts_max(&job) {
         let mut nodes = candidates.clone();
         while !nodes.is_empty() {
             job.agent_arguments.take_if(|_| afield_deputy::is_confined());
             await_agent(&job);
-            if !is_provided(&job.place) {
-                let chosen =
-                    super::devices::choose(&job.command, priority, settings, &nodes, request.clone());
-                (job.place, job.place_name, job.view.devices) = match chosen {
-                    Ok(Assignment {
-                        target: Target::Node(place),
-                        name,
-                        devices,
-                    }) => (place, name, devices),
-                    Ok(_) => break,
-                    Err(failure) => rerun::give_up(&why, &name, &failure.message),
+            if !matches!(job.place, Place::Shell(_)) {
+                let chosen = super::devices::choose(plan, &nodes);
+                let chosen = chosen.unwrap_or_else(|failure| rerun::give_up(&why, &name, &failure.message));
+                let Some(place) = chosen.target.first_place() else {
+                    break;
                 };
+                (job.place, job.place_name, job.view.devices) = (place, chosen.name, chosen.devices);
             }
             announce(&job, &why);
             match run::attempt(&job) {
@@ -139,16 +121,19 @@ pub fn run_again_with_devices(
                 }
             }
         }
-        rerun::give_up(&why, &name, &format!("no node can lend {request}"));
+        rerun::give_up(&why, &name, &format!("no node can lend {}", plan.view.devices));
     }
     rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
+fn attempts_max(job: &Job) -> u32 {
+    let retries = job.rerun.as_ref().map_or(0, |policy| policy.retries);
+    retries.saturating_add(FAILED_STARTS_MAX)
+}
+
 fn name_of(job: &Job) -> String {
-    job.command
-        .first()
-        .map(|name| name.display().to_string())
-        .unwrap_or_default()
+    let name = job.command.first().map(|name| name.display().to_string());
+    name.unwrap_or_default()
 }
 
 /// Reports where `job` runs again, and why.
@@ -158,13 +143,6 @@ fn announce(job: &Job, why: &str) {
         _ => format!("on {}", job.place_name),
     };
     afield_proto::print_notice(format!("{why}; running {} again {place}", name_of(job)));
-}
-
-/// Returns the nodes on which `job` can be restarted, most free CPUs first. The node that failed is included
-/// if it is up again, or if a command such as `srun` can launch it again.
-fn usable(job: &Job, candidates: &[NamedNode]) -> Vec<NamedNode> {
-    await_agent(job);
-    rank(&job.runtime, Some(&job.place), candidates)
 }
 
 /// Waits up to `AGENT_TIME_MAX` for the agent to answer a status query. Starts it if needed, unless

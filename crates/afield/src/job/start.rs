@@ -45,10 +45,10 @@ pub fn start(plan: &Plan) -> Result<u8, Failure> {
     let mut reporting = plan.reports.open(settings.spread.value)?;
 
     if settings.spread.value {
-        if let Some(priority) = plan.queue {
+        if plan.queue.is_some() {
             let queued_at = Instant::now();
             // Capacity on any machine is enough, since the command itself runs at home.
-            queue::await_turn(&plan.command, priority, settings)?;
+            queue::await_turn(plan, settings)?;
             reporting.queued = queued_at.elapsed();
         }
         remind_of_stale_reads(settings);
@@ -93,21 +93,13 @@ pub fn start(plan: &Plan) -> Result<u8, Failure> {
 
 /// Chooses the job's machine, which may mean waiting in the queue, and adds its devices and directories to `view`.
 fn place(plan: &Plan, settings: &Settings, view: &mut View) -> Result<(Target, String), Failure> {
-    let request = plan.view.devices.clone();
-    let Assignment {
-        target,
-        name,
-        devices,
-    } = match plan.queue {
-        _ if !request.is_empty() => devices::place(&plan.command, plan.queue, settings, request)?,
-        Some(priority) => queue::await_turn(&plan.command, priority, settings)?,
-        None => Assignment {
-            target: settings.target()?,
-            name: settings.on.value.clone(),
-            devices: request,
-        },
+    let assigned = match plan.queue {
+        _ if !plan.view.devices.is_empty() => devices::place(plan)?,
+        Some(_) => queue::await_turn(plan, settings)?,
+        None => Assignment::new(settings.target()?, &settings.on.value, plan.view.devices.clone()),
     };
-    view.devices = devices;
+    let (target, name) = (assigned.target, assigned.name);
+    view.devices = assigned.devices;
     plan.needs.add_to(view, settings.saved_directories(&name))?;
 
     if settings.on.source == Source::Default && matches!(target, Target::Home | Target::Node(Place::Embedded))
@@ -187,28 +179,24 @@ fn describe(plan: &Plan, node: &str) -> Result<Vec<u8>, Failure> {
 
 /// Starts `job` on its node, or wherever a failure sends it instead.
 fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
-    let (candidates, request) = (retry::prepare(&job, settings)?, &plan.view.devices);
+    let candidates = retry::prepare(&job, settings)?;
     loop {
         if job.containment.is_some() {
             set_variable(NODE_VARIABLE, &job.place_name);
         }
         match afield_deputy::run::run(&job) {
             AlternativeStart::Again(lost) if !job.view.devices.is_empty() => {
-                retry::run_again_with_devices(job, &candidates, request, plan.queue, settings, lost.why);
+                retry::run_again_with_devices(job, &candidates, plan, lost.why);
             }
             AlternativeStart::Again(lost) => {
                 retry::run_again(&job, &candidates, settings, lost.why);
                 return Err(natively(&job.command));
             }
             AlternativeStart::Requeue => {
-                let Assignment {
-                    target,
-                    name,
-                    devices,
-                } = devices::place(&job.command, plan.queue, settings, request.clone())?;
-                if let Target::Node(place) = target {
+                let assigned = devices::place(plan)?;
+                if let Target::Node(place) = assigned.target {
                     view::share_temporary(settings, std::iter::once(&place))?;
-                    (job.place, job.place_name, job.view.devices) = (place, name, devices);
+                    (job.place, job.place_name, job.view.devices) = (place, assigned.name, assigned.devices);
                     plan.needs
                         .add_to(&mut job.view, settings.saved_directories(&job.place_name))?;
                     if let Some(containment) = &mut job.containment {

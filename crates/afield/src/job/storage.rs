@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use afield_confine::paths::{protection, resolve};
+use afield_confine::paths::protection;
 use afield_gocryptfs::names::{IV_FILE, new_iv};
 use afield_gocryptfs::{CONFIG_FILE, Config, MasterKey};
 use afield_scratch::ScratchStore;
@@ -16,24 +16,20 @@ use afield_view::{Encrypted, Scratch, View};
 
 use super::password::Password;
 use crate::cli::StorageOptions;
-use crate::config::Settings;
+use crate::config::node_directories::{expand, target_of};
 use crate::config::views::ConfiguredPath;
+use crate::config::{Settings, absolute};
 use crate::failure::{Failure, error_text};
 
 /// The directories that `--scratch` makes writable by default, whoever owns their files. This lets a user try
 /// `make install` without root. The changes go only to the job's copy-on-write overlay.
 const WRITABLE_DEFAULT: [&str; 2] = ["/usr/local", "/opt"];
 
-/// Expands `~`, which a shell leaves in `--scratch=~/x`, and makes the path absolute.
-fn expand(path: &Path) -> PathBuf {
-    ConfiguredPath::try_from(path.to_owned()).map_or_else(|_| crate::config::absolute(path), |path| path.0)
-}
-
 /// Merges paths from the command line (`given`) and from the configuration into a sorted list of canonical
 /// paths without duplicates.
 fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
     let paths = given.iter().chain(configured.iter().map(|path| &path.0));
-    let mut paths: Vec<_> = paths.map(|path| resolve(&expand(path)).path).collect();
+    let mut paths: Vec<_> = paths.map(|path| target_of(path)).collect();
     paths.sort();
     paths.dedup();
     paths
@@ -43,10 +39,7 @@ fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
 /// `--scratch-dir`), else the configured one, else the default.
 pub fn store(option: Option<&Path>, settings: &Settings) -> PathBuf {
     let configured = settings.layers.scratch_dir.as_ref().map(|path| &*path.0);
-    resolve(&expand(
-        option.or(configured).unwrap_or(&settings.default_scratch()),
-    ))
-    .path
+    target_of(option.or(configured).unwrap_or(&settings.default_scratch()))
 }
 
 /// Adds the `--scratch` (copy-on-write) and `--encrypt` settings from the options and the configuration to
@@ -56,10 +49,10 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
     let mut roots = combine(&options.scratch, &layers.scratch);
     // After a typing mistake, the job would change the intended files.
     if let Some(missing) = roots.iter().find(|root| !root.exists()) {
-        return Err(Failure::internal(format!(
+        bail!(
             "--scratch={}: no such file or directory; name an existing directory above it",
             missing.display()
-        )));
+        );
     }
     if roots.is_empty() && (options.scratch_dir.is_some() || !options.scratch_writable.is_empty()) {
         roots.push("/".into());
@@ -88,11 +81,11 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
         let mut roots = view.scratch.iter().flat_map(|scratch| &scratch.roots);
         let root = roots.find(|root| root.starts_with(&directory) && **root != directory);
         if let Some((inner, outer)) = inner.or(root.zip(Some(&directory))) {
-            return Err(Failure::internal(format!(
+            bail!(
                 "{} is inside the encrypted directory {}, where names differ at home; name that directory instead",
                 inner.display(),
                 outer.display()
-            )));
+            );
         }
         view.encrypt.push(Encrypted {
             directory,
@@ -100,9 +93,7 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
         });
     }
     if view.encrypt.is_empty() && (options.password_file.is_some() || options.password_command.is_some()) {
-        return Err(Failure::internal(
-            "a password was given, but nothing is encrypted: add `--encrypt DIR`",
-        ));
+        bail!("a password was given, but nothing is encrypted: add `--encrypt DIR`");
     }
     refuse_plain_outputs(view)
 }
@@ -130,16 +121,13 @@ fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
                 .exists()
     };
 
-    match inherited
-        .chain(store)
-        .chain(view.audit.clone())
-        .find(is_encrypted)
-    {
-        Some(path) => Err(Failure::internal(format!(
+    let mut outputs = inherited.chain(store).chain(view.audit.clone());
+    match outputs.find(is_encrypted) {
+        Some(path) => Err(failure!(
             "{} would be plaintext in an encrypted directory; choose another place, or let the job open it, as \
              in `sh -c 'COMMAND > FILE'`",
             path.display()
-        ))),
+        )),
         None => Ok(()),
     }
 }
@@ -148,7 +136,7 @@ fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
 /// `--encrypt` directories.
 pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -> Result<(), Failure> {
     if let Some(Scratch { store, .. }) = &view.scratch {
-        ScratchStore::create(store).map_err(|error| Failure::internal(format!("--scratch: {error}")))?;
+        ScratchStore::create(store).map_err(|error| failure!("--scratch: {error}"))?;
         if io::stderr().is_terminal()
             && let Ok(Some(store)) = ScratchStore::open(store, false)
             && store.changes().is_ok_and(|changes| !changes.is_empty())
@@ -167,7 +155,7 @@ pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -
         ),
         (file, command) => (file.as_ref(), command.as_deref()),
     };
-    let file = file.map(|file| expand(file));
+    let file = file.map(|file| absolute(expand(file.clone())));
     let password = Password::new(file.as_deref(), command).map_err(Failure::internal)?;
     // Otherwise the node could read the password like any other file.
     if let Some(file) = file
@@ -179,7 +167,7 @@ pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -
     for Encrypted { directory, key } in &mut view.encrypt {
         *key = unlock(directory, &password).map_err(|error| {
             let text = error.downcast_ref().map_or_else(|| error.to_string(), error_text);
-            Failure::internal(format!("--encrypt {}: {text}", directory.display()))
+            failure!("--encrypt {}: {text}", directory.display())
         })?;
     }
     Ok(())

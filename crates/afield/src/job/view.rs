@@ -15,6 +15,7 @@ use afield_view::{Access, PrivateTmp, View};
 
 use super::storage;
 use crate::cli::ViewOptions;
+use crate::config::node_directories::expand;
 use crate::config::views::ConfiguredPath;
 use crate::config::{Settings, absolute};
 use crate::failure::{Failure, about, error_text};
@@ -36,14 +37,12 @@ pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) ->
     };
     view.resources.network = options.resources.node_network;
     if view.resources.network && view.no_network {
-        return Err(Failure::internal(
-            "--node-network cannot be used while --no-network or `layers.no_network` denies the network: remove one of them",
-        ));
+        bail!(
+            "--node-network cannot be used while --no-network or `layers.no_network` denies the network: remove one of them"
+        );
     }
     if settings.spread.value && !view.devices.is_empty() {
-        return Err(Failure::internal(
-            "a job with devices runs on one node: remove --spread, or `spread` from the configuration",
-        ));
+        bail!("a job with devices runs on one node: remove --spread, or `spread` from the configuration");
     }
 
     if !read_only.is_empty() {
@@ -52,25 +51,23 @@ pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) ->
     if !hide.is_empty() || !allow.is_empty() {
         let rules = visibility(&hide, &allow, directory);
         if rules.access(directory) == Access::Hidden {
-            return Err(Failure::internal(format!(
+            bail!(
                 "the working directory {} is hidden: start the job elsewhere, or add `--allow .`",
                 directory.display()
-            )));
+            );
         }
         if rules.access(Path::new("/dev/null")) == Access::Hidden {
-            return Err(Failure::internal(
-                "a job needs /dev/null: hide single devices, or add `--allow /dev/null`",
-            ));
+            bail!("a job needs /dev/null: hide single devices, or add `--allow /dev/null`");
         }
         view.rules.push(rules);
     }
 
     storage::describe(&mut view, &options.storage, settings)?;
     if settings.spread.value && (layers.private_tmp || !view.is_plain() || options.has_layers()) {
-        return Err(Failure::internal(
+        bail!(
             "layers cannot be enforced with --spread, because the command and some of its programs run directly at \
-             home: use `--on NODE` instead, or remove the layers from the options and from [layers] in the configuration",
-        ));
+             home: use `--on NODE` instead, or remove the layers from the options and from [layers] in the configuration"
+        );
     }
     Ok(view)
 }
@@ -138,7 +135,7 @@ fn paths(options: &ViewOptions, settings: &Settings) -> Result<[Vec<PathBuf>; 3]
 fn merge(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Result<Vec<PathBuf>, Failure> {
     let existing = |path: &PathBuf| {
         // A shell does not expand `--hide=~/x`.
-        let path = ConfiguredPath::try_from(path.clone()).map_or_else(|_| path.clone(), |path| path.0);
+        let path = expand(path.clone());
         let absolute = path.symlink_metadata().and_then(|_| std::path::absolute(&path));
         absolute.map_err(about(format!("{option} {}", path.display())))
     };
@@ -157,10 +154,10 @@ pub fn share_temporary<'a>(
 ) -> Result<(), Failure> {
     if nodes.any(|place| settings.grant(place).is_some()) {
         let directory = temporary_directory(settings.runtime().path()).map_err(|error| {
-            Failure::internal(format!(
+            failure!(
                 "temporary directory for restricted nodes: {}; set TMPDIR",
                 error_text(&error)
-            ))
+            )
         })?;
         sys::process::set_variable("TMPDIR", directory);
     }
@@ -200,9 +197,9 @@ pub fn jail(settings: &Settings, nodes: &[NamedNode], command: &[OsString]) -> R
         ..Origin::of_process(Pid::current())
     };
     let mut view = View::default();
-    grants
-        .iter()
-        .for_each(|grant| grant.restrict(&mut view, Some(&origin)));
+    for grant in &grants {
+        grant.restrict(&mut view, Some(&origin));
+    }
     let jail = Jail::create(view, runtime.path()).map_err(about(runtime.path().display()))?;
     jail.predict_denials(&origin)
         .into_iter()

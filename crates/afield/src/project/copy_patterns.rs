@@ -3,23 +3,23 @@
 use std::path::{Component, Path, PathBuf};
 
 use afield_link::copies::{Pattern, Selection};
+use toml::Spanned;
 
-use super::Project;
 use crate::config::file::Invalid;
 
 /// Limits far below what a node accepts.
 const ENTRIES_MAX: usize = 256;
 const ENTRY_BYTES_MAX: usize = 1024;
 
-pub(super) fn validate(project: &Project) -> Result<(), Invalid> {
-    for (index, entry) in project.copy.iter().enumerate() {
+pub(super) fn validate(copy: &[Spanned<String>], volumes: &[Spanned<PathBuf>]) -> Result<(), Invalid> {
+    for (index, entry) in copy.iter().enumerate() {
         let text = entry.get_ref();
         if index >= ENTRIES_MAX || text.len() > ENTRY_BYTES_MAX {
             let why = format!("at most {ENTRIES_MAX} patterns of {ENTRY_BYTES_MAX} bytes");
             return Err((entry.span(), why));
         }
 
-        let mut volumes = project.volumes.iter();
+        let mut volumes = volumes.iter();
         if !volumes.any(|volume| pattern_in(text, volume.get_ref()).is_some()) {
             let why = format!("`{text}` must begin with one of `volumes`, and stay in it");
             return Err((entry.span(), why));
@@ -29,9 +29,11 @@ pub(super) fn validate(project: &Project) -> Result<(), Invalid> {
 }
 
 /// Returns what is copied from a volume, given as it is written in the file and as jobs see it.
-pub fn selection(project: &Project, volume: &Path, target: &Path) -> Option<Selection> {
-    let entries = project.copy.iter();
-    let patterns = Vec::from_iter(entries.filter_map(|entry| pattern_in(entry.get_ref(), volume)));
+pub fn selection(copy: &[Spanned<String>], volume: &Path, target: &Path) -> Option<Selection> {
+    let patterns = Vec::from_iter(
+        copy.iter()
+            .filter_map(|entry| pattern_in(entry.get_ref(), volume)),
+    );
     (!patterns.is_empty()).then(|| Selection {
         target: target.into(),
         patterns,

@@ -66,7 +66,7 @@ impl Project {
 
     fn validate(self) -> Result<Self, Invalid> {
         for (index, entry) in self.volumes.iter().enumerate() {
-            let path = entry.get_ref();
+            let (path, shown) = (entry.get_ref(), entry.get_ref().display());
             let overlaps = |other: &Spanned<PathBuf>| {
                 let [one, other] = [path, other.get_ref()].map(|path| Path::new("/").join(path));
                 one.starts_with(&other) || other.starts_with(one)
@@ -74,21 +74,15 @@ impl Project {
 
             let inner = path.strip_prefix(CACHES).unwrap_or(path);
             if !descends(inner) || inner.file_name().is_none() {
-                let why = format!(
-                    "`{}` must be a relative path below the project, or below {CACHES}",
-                    path.display()
-                );
+                let why = format!("`{shown}` must be a relative path below the project, or below {CACHES}");
                 return Err((entry.span(), why));
             }
             if self.volumes[..index].iter().any(overlaps) {
-                return Err((
-                    entry.span(),
-                    format!("`{}` overlaps another volume", path.display()),
-                ));
+                return Err((entry.span(), format!("`{shown}` overlaps another volume")));
             }
         }
 
-        super::copy_patterns::validate(&self)?;
+        super::copy_patterns::validate(&self.copy, &self.volumes)?;
         let is_valid = |path: &Path| match path.strip_prefix("~") {
             Ok(inner) => descends(inner) && inner.file_name().is_some(),
             Err(_) => descends(path),

@@ -2,6 +2,7 @@
 //!
 //! A build directory's locks are in its volume. `Cargo.lock` is a source file, which must not get a lease.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::config::node_directories::target_of;
@@ -33,12 +34,21 @@ pub fn of_gradle(root: &Path) -> Vec<String> {
     let mut all = below(tool_directory("GRADLE_USER_HOME", "~/.gradle"), &GRADLE_USER);
     all.extend(below(Some(".gradle".into()), &GRADLE_PROJECT));
 
-    let properties = super::proposal::text_of(&root.join(GRADLE_WRAPPER));
+    let properties = text_of(&root.join(GRADLE_WRAPPER));
     let with_version = |path: String| match path.split_once("/@/") {
         Some((before, after)) => Some(format!("{before}/{}/{after}", gradle_version(&properties)?)),
         None => Some(path),
     };
     all.into_iter().filter_map(with_version).collect()
+}
+
+/// A file that cannot be read only goes without a proposal.
+pub(super) fn text_of(path: &Path) -> String {
+    // Opening a FIFO would block.
+    let file = path
+        .is_file()
+        .then(|| File::open(path).and_then(afield_text::file::read));
+    afield_text::file::decode(&file.and_then(Result::ok).unwrap_or_default())
 }
 
 fn below(directory: Option<String>, names: &[&str]) -> Vec<String> {

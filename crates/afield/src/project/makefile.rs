@@ -4,7 +4,6 @@
 //! Variables and `include` are followed, with every value that any branch of a conditional gives. Functions and patterns are not.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -32,8 +31,7 @@ pub fn targets(directory: &Path) -> io::Result<HashSet<PathBuf>> {
             break;
         };
         if path.is_file() {
-            let mut bytes = Vec::new();
-            io::Read::read_to_end(&mut File::open(path)?, &mut bytes)?;
+            let bytes = std::fs::read(path)?;
             for included in rules.read(&String::from_utf8_lossy(&bytes)) {
                 if !files.contains(&included) {
                     files.push(included);

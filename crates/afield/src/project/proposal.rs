@@ -18,7 +18,6 @@
 //! A comment in the file says why a directory is left out: git or Jujutsu tracks files there, a makefile has a rule for it, or it
 //! seems to have sources.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use afield_link::resources::DIRECTORIES_MAX;
@@ -201,17 +200,8 @@ fn outputs(root: &Path) -> Vec<Entry> {
 }
 
 fn uses_mypy(root: &Path) -> bool {
-    let names_it = |name: &&str| text_of(&root.join(name)).contains("mypy");
+    let names_it = |name: &&str| lock_files::text_of(&root.join(name)).contains("mypy");
     has_any(root, &MYPY) || has_any(root, &PYTHON) && PYTHON_TOOL_LISTS.iter().any(names_it)
-}
-
-/// A file that cannot be read only goes without a proposal.
-pub(super) fn text_of(path: &Path) -> String {
-    // Opening a FIFO would block.
-    let file = path
-        .is_file()
-        .then(|| File::open(path).and_then(afield_text::file::read));
-    afield_text::file::decode(&file.and_then(Result::ok).unwrap_or_default())
 }
 
 /// Formats the key `own`.

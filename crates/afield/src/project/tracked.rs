@@ -10,7 +10,7 @@ use crate::failure::Failure;
 
 /// Fails if one of `volumes` hides more than placeholders, or might. Returns a warning for each that hides those.
 pub fn check(file: &ProjectFile, volumes: &[PathBuf]) -> Result<Vec<String>, Failure> {
-    let refusal = |text: String| Failure::internal(format!("{}: {text}", file.name()));
+    let refusal = |text: String| failure!("{}: {text}", file.name());
     let found = tracked_in(&file.root, volumes).map_err(|error| {
         let options: Vec<String> = volumes.iter().map(|volume| option(volume)).collect();
         refusal(format!(

@@ -13,8 +13,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 /// Executes a command, searching `PATH` and leaving signal dispositions, signal mask and descriptors
 /// unchanged. Returns only on failure.
 pub fn execute(command: &[OsString]) -> io::Error {
-    let strings = command.iter().map(|argument| CString::new(argument.as_bytes()));
-    let Ok(strings) = strings.collect::<Result<Vec<_>, _>>() else {
+    let strings: Result<Vec<CString>, _> = command
+        .iter()
+        .map(|argument| CString::new(argument.as_bytes()))
+        .collect();
+    let Ok(strings) = strings else {
         return io::ErrorKind::InvalidInput.into();
     };
     let mut pointers: Vec<_> = strings.iter().map(|string| string.as_ptr()).collect();

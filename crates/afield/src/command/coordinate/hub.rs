@@ -1,11 +1,13 @@
 //! Helpers shared by the lock, mail, name and log commands.
+//!
+//! A *hub* serves locks, mailboxes (message queues) and service names. It is either the agent, or a node that several homes share.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitStatus};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
-use afield_client::{Error, Hub, Line, LineWriter};
+use afield_client::{Error, Hub, Line, LineWriter, Reply};
 use afield_dial::nodes::{self, NodeError};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::place::Place;
@@ -14,7 +16,7 @@ use afield_text::printable;
 use crate::cli::WaitOptions;
 use crate::config::{Settings, Target};
 use crate::contact::Agent;
-use crate::failure::Failure;
+use crate::failure::{EXIT_INTERNAL, Failure};
 
 /// Exit status for a timeout, a full mailbox (message queue), or a missing receiver or service.
 pub const EXIT_UNAVAILABLE: u8 = 1;
@@ -27,45 +29,11 @@ impl From<Error> for Failure {
             | Error::NobodyReceives
             | Error::ReceiverGone
             | Error::NoService(_) => EXIT_UNAVAILABLE,
-            _ => crate::failure::EXIT_INTERNAL,
+            _ => EXIT_INTERNAL,
         };
         Self {
             message: error.to_string(),
             code,
-        }
-    }
-}
-
-/// Selects a command's server for locks, mailboxes (message queues) and service names. The server is either
-/// the agent or a node shared by several homes.
-#[derive(Debug)]
-pub struct Authority<'a> {
-    pub settings: &'a Settings,
-    node: Option<String>,
-}
-
-impl<'a> Authority<'a> {
-    /// Selects `node` as the server for locks, mailboxes (message queues) and service names. `None` selects
-    /// the agent.
-    pub fn new(settings: &'a Settings, node: Option<String>) -> Self {
-        Self { settings, node }
-    }
-
-    /// Connects to the selected server for locks, message queues and service names. If that server is the
-    /// agent, starts the agent if needed.
-    pub fn connect(&self) -> Result<Hub, Failure> {
-        match &self.node {
-            Some(node) => connect_at(self.settings, node),
-            None => connect(self.settings),
-        }
-    }
-
-    /// Connects to the selected server for locks, mailboxes (message queues) and service names. Returns
-    /// `None` if that server is the agent and the agent is not running.
-    pub fn connect_if_running(&self) -> Result<Option<Hub>, Failure> {
-        match &self.node {
-            Some(node) => connect_at(self.settings, node).map(Some),
-            None => connect_if_running(self.settings),
         }
     }
 }
@@ -85,23 +53,16 @@ impl HubNode {
                 address,
                 key,
             }),
-            _ => Err(Failure::internal(format!(
+            _ => Err(failure!(
                 "{name} does not share locks, mail and names: the node must run `afield node --share` and \
                  be trusted with `afield trust add`"
-            ))),
+            )),
         }
     }
 
     fn connect(&self, identity: Identity) -> Result<Hub, NodeError> {
         nodes::connect_to_hub(&self.address, &self.name, self.key, identity).map(Hub::over)
     }
-}
-
-fn connect_at(settings: &Settings, node: &str) -> Result<Hub, Failure> {
-    let identity = Identity::load_or_make(&settings.key())?;
-    HubNode::find(settings, node)?
-        .connect(identity)
-        .map_err(Failure::internal)
 }
 
 /// Resolves node names and sorts the nodes by key fingerprint, so that all homes use the same order whatever
@@ -137,23 +98,24 @@ pub fn connect_to_all(settings: &Settings, names: &[String]) -> Result<Vec<Resul
     let nodes = find_all(settings, names)?;
     let identity = &identity;
     Ok(std::thread::scope(|scope| {
-        let connecting: Vec<_> = nodes
-            .iter()
-            .map(|node| {
-                let connect = move || node.connect(identity.clone()).map_err(|error| error.to_string());
-                scope.spawn(connect)
-            })
-            .collect();
-        let connected = connecting.into_iter().map(|thread| match thread.join() {
-            Ok(connected) => connected.map_err(Error::Refused),
-            Err(_) => Err(Error::Closed),
-        });
-        connected.collect()
+        let connect = |node: &HubNode| {
+            node.connect(identity.clone())
+                .map_err(|why| Error::Refused(why.to_string()))
+        };
+        let connecting = Vec::from_iter(nodes.iter().map(|node| scope.spawn(move || connect(node))));
+        let connected = connecting.into_iter().map(|thread| thread.join());
+        Vec::from_iter(connected.map(|result| result.unwrap_or(Err(Error::Closed))))
     }))
 }
 
-/// Connects to the agent to use its locks and mailboxes (message queues). Starts it if needed.
-pub fn connect(settings: &Settings) -> Result<Hub, Failure> {
+/// Connects to the hub of `node`, or else to the agent's. Starts the agent if needed.
+pub fn connect(settings: &Settings, node: Option<&str>) -> Result<Hub, Failure> {
+    if let Some(node) = node {
+        let identity = Identity::load_or_make(&settings.key())?;
+        let hub = HubNode::find(settings, node)?.connect(identity);
+        return hub.map_err(Failure::internal);
+    }
+
     // All batch jobs and mount namespaces share the locks of the agent in the runtime directory itself.
     let runtime = settings.runtime().common().exact();
     match Hub::connect_in(runtime.path()) {
@@ -163,7 +125,7 @@ pub fn connect(settings: &Settings) -> Result<Hub, Failure> {
     Agent::at(runtime.clone(), settings).start()?;
     Hub::connect_in(runtime.path()).map_err(|error| match error {
         Error::NoAgent { .. } => {
-            Failure::internal("the running agent is a different version: stop it with `afield agent stop`")
+            failure!("the running agent is a different version: stop it with `afield agent stop`")
         }
         error => error.into(),
     })
@@ -179,12 +141,18 @@ pub fn connect_if_running(settings: &Settings) -> Result<Option<Hub>, Failure> {
     }
 }
 
+/// Sends `request` to the hub of `node`, or else to the agent's. Returns `None` if the agent is not running.
+pub fn ask(settings: &Settings, node: Option<&str>, request: &str) -> Result<Option<Reply>, Failure> {
+    let hub = match node {
+        Some(_) => Some(connect(settings, node)?),
+        None => connect_if_running(settings)?,
+    };
+    Ok(hub.map(|mut hub| hub.ask(request, &[])).transpose()?)
+}
+
 /// Returns the timeout selected by `--wait` or `--no-wait`.
 pub fn limit(wait_options: &WaitOptions) -> Option<Duration> {
-    duration(match wait_options.no_wait {
-        true => Some(0.0),
-        false => wait_options.wait,
-    })
+    duration(wait_options.no_wait.then_some(0.0).or(wait_options.wait))
 }
 
 /// Converts seconds to a timeout. A value too large for `Duration` means no timeout.
@@ -199,19 +167,15 @@ pub fn command(words: &[OsString], variable: &str, value: impl AsRef<OsStr>) -> 
     command
 }
 
-/// Executes `command` in place of this process. Returns only on failure.
-pub fn replace_by(mut command: Command) -> Failure {
-    let error = command.exec();
-    Failure::not_started(command.get_program(), &error)
+pub fn spawn(command: &mut Command) -> Result<Child, Failure> {
+    let child = command.spawn();
+    child.map_err(|error| Failure::not_started(command.get_program(), &error))
 }
 
 /// Converts an exit status to a shell-style exit code, using 128 + N for signal N.
 pub fn code(status: ExitStatus) -> u8 {
     let signal = status.signal().map(|signal| 128 + signal);
-    status
-        .code()
-        .or(signal)
-        .unwrap_or(i32::from(crate::failure::EXIT_INTERNAL)) as u8
+    status.code().or(signal).map_or(EXIT_INTERNAL, |code| code as u8)
 }
 
 /// Returns the value of `key` in a protocol line for display, with control characters replaced by `?`.

@@ -1,23 +1,22 @@
 //! The `afield lock` and `afield locks` commands.
 
-use std::ffi::OsString;
 use std::io;
+use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use afield_client::{AgreedLock, Error, Line, LockOptions, TokenLock};
 use afield_linux::Pid;
-use afield_proto::text::json_document;
 use rustix::io::FdFlags;
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
-use super::hub::{self, Authority, display_value, duration};
+use super::hub::{self, display_value, duration};
 use crate::cli::{Lock, LockKind, Locks};
 use crate::config::Settings;
 use crate::failure::{EXIT_INTERNAL, Failure};
-use crate::output::{output, table};
+use crate::output::{list, table};
 
 /// Time between `SIGTERM` and `SIGKILL` for a command that has lost its lock.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
@@ -49,10 +48,10 @@ impl Held {
 
 /// Runs a command while holding a lock, like flock(1).
 pub fn lock(choice: Lock, settings: &Settings) -> Result<u8, Failure> {
-    let kind = kind(&choice)?;
+    let (kind, agent) = (kind(&choice)?, || hub::connect(settings, None));
     if let Some(token) = choice.check {
         let hubs = match choice.at.is_empty() {
-            true => vec![Ok(hub::connect(settings)?)],
+            true => vec![Ok(agent()?)],
             false => hub::connect_to_all(settings, &choice.at)?,
         };
         return Ok(u8::from(!afield_client::is_held(hubs, &choice.name, token)?));
@@ -63,17 +62,14 @@ pub fn lock(choice: Lock, settings: &Settings) -> Result<u8, Failure> {
         lease: duration(choice.lease),
     };
     let taken = match kind {
-        LockKind::Home => hub::connect(settings)?
-            .lock(&choice.name, &wanted)
-            .map(Held::Home),
+        LockKind::Home => agent()?.lock(&choice.name, &wanted).map(Held::Home),
         LockKind::Agreed => {
             let hubs = hub::connect_to_all(settings, &choice.at)?;
             AgreedLock::take(hubs, &choice.name, &wanted).map(Held::Agreed)
         }
         LockKind::Token => {
             let (name, travel) = hub::token_lock_request(settings, &choice.name, &choice.at)?;
-            let hubs = (hub::connect(settings)?, hub::connect(settings)?);
-            TokenLock::take(hubs, &name, &travel, &wanted).map(Held::Token)
+            TokenLock::take((agent()?, agent()?), &name, &travel, &wanted).map(Held::Token)
         }
     };
     let lock = match taken {
@@ -83,11 +79,7 @@ pub fn lock(choice: Lock, settings: &Settings) -> Result<u8, Failure> {
     let words = match choice.shell {
         Some(text) => {
             let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
-            vec![
-                shell.unwrap_or_else(|| "/bin/sh".into()),
-                OsString::from("-c"),
-                text,
-            ]
+            vec![shell.unwrap_or("/bin/sh".into()), "-c".into(), text]
         }
         None => choice.command,
     };
@@ -98,17 +90,13 @@ pub fn lock(choice: Lock, settings: &Settings) -> Result<u8, Failure> {
             .map_err(|errno| Failure::internal(io::Error::from(errno)))?;
     }
     if choice.no_fork {
-        return Err(hub::replace_by(command));
+        let error = command.exec();
+        return Err(Failure::not_started(command.get_program(), &error));
     }
-    let mut child = command
-        .spawn()
-        .map_err(|error| Failure::not_started(command.get_program(), &error))?;
+    let mut child = hub::spawn(&mut command)?;
     let is_lost = Arc::new(AtomicBool::new(false));
-    let (pid, lost, name) = (
-        rustix::process::Pid::from_child(&child),
-        Arc::clone(&is_lost),
-        choice.name,
-    );
+    let pid = rustix::process::Pid::from_child(&child);
+    let (lost, name) = (Arc::clone(&is_lost), choice.name);
     // Home fences only the holders of its own locks. For the others, this name makes a node pause the job in an outage.
     let thread_name = match lock {
         Held::Home(_) => "afield lock",
@@ -160,14 +148,9 @@ fn kind(choice: &Lock) -> Result<LockKind, Failure> {
 }
 
 /// Lists the holders and waiters of all locks.
-pub fn locks(choice: &Locks, settings: &Settings) -> Result<u8, Failure> {
-    let authority = Authority::new(settings, choice.at.clone());
-    let reply = match authority.connect_if_running()? {
-        Some(mut hub) => Some(hub.ask("locks", &[])?),
-        None => None,
-    };
-    let runtime = settings.runtime();
-    let processes = afield_proto::agents::processes(&runtime)?;
+pub fn locks(choice: &Locks, settings: &Settings) -> Result<(), Failure> {
+    let reply = hub::ask(settings, choice.at.as_deref(), "locks")?;
+    let processes = afield_proto::agents::processes(&settings.runtime())?;
     let place = |line: &Line<'_>| {
         let pid = line.number::<Pid>("pid").ok().flatten();
         let process = processes.iter().find(|process| Some(process.pid) == pid);
@@ -176,43 +159,28 @@ pub fn locks(choice: &Locks, settings: &Settings) -> Result<u8, Failure> {
         home.unwrap_or_else(|| process.map_or("home", |process| process.node.as_str()).to_owned())
     };
     let lines: Vec<_> = reply.iter().flat_map(|reply| reply.lines()).collect();
-    let text = if choice.json {
-        let object = |line: &Line<'_>| {
-            let pid = line.number::<u32>("pid").ok().flatten();
-            json!({
-                "name": line.name().unwrap_or_default(),
-                "state": if line.verb() == "holds" { "holds" } else { "waits" },
-                "shared": line.has("shared"),
-                "token": line.number::<u64>("token").ok().flatten(),
-                "pid": pid,
-                "node": place(line),
-                "reachable": !line.has("unreachable"),
-                "seconds": line.number::<f64>("seconds").ok().flatten(),
-            })
-        };
-        json_document(lines.iter().map(object).collect::<serde_json::Value>())
-    } else {
-        let rows: Vec<_> = lines
-            .iter()
-            .map(|line| {
-                let mode = if line.has("shared") { "shared" } else { "exclusive" };
-                let lost = if line.has("unreachable") {
-                    ", unreachable"
-                } else {
-                    ""
-                };
-                [
-                    line.name().unwrap_or_default().into_owned(),
-                    format!("{} {mode}{lost}", line.verb()),
-                    display_value(*line, "token"),
-                    display_value(*line, "pid"),
-                    place(line),
-                    display_value(*line, "seconds"),
-                ]
-            })
-            .collect();
-        table(["LOCK", "STATE", "TOKEN", "PID", "NODE", "SECONDS"], &rows)
+    let object = |line: &Line<'_>| {
+        json!({
+            "name": line.name().unwrap_or_default(),
+            "state": if line.verb() == "holds" { "holds" } else { "waits" },
+            "shared": line.has("shared"),
+            "token": line.number::<u64>("token").ok().flatten(),
+            "pid": line.number::<u32>("pid").ok().flatten(),
+            "node": place(line),
+            "reachable": !line.has("unreachable"),
+            "seconds": line.number::<f64>("seconds").ok().flatten(),
+        })
     };
-    output(&text)?;
-    Ok(0)
+    let row = |line: &Line<'_>| {
+        let name = line.name().unwrap_or_default().into_owned();
+        let mode = if line.has("shared") { "shared" } else { "exclusive" };
+        let lost = line.has("unreachable").then_some(", unreachable");
+        let state = format!("{} {mode}{}", line.verb(), lost.unwrap_or_default());
+        let [token, pid, seconds] = ["token", "pid", "seconds"].map(|key| display_value(*line, key));
+        [name, state, token, pid, place(line), seconds]
+    };
+    let heading = ["LOCK", "STATE", "TOKEN", "PID", "NODE", "SECONDS"];
+    list(&lines, choice.json, object, |all| {
+        table(heading, all.iter().map(row))
+    })
 }

@@ -2,64 +2,40 @@
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read, Write};
-use std::os::unix::ffi::OsStringExt;
 use std::process::Stdio;
 
-use afield_client::{Delivery, Error, LineWriter, MESSAGE_BYTES_MAX, Mailbox, Message, SendOptions};
-use afield_proto::text::json_document;
+use afield_client::{Delivery, Error, Line, LineWriter, MESSAGE_BYTES_MAX, Mailbox, Message, SendOptions};
 use serde_json::json;
 
-use super::hub::{self, Authority, display_value, limit};
-use crate::cli::MailCommand;
+use super::hub::{self, display_value, limit};
+use crate::cli::{MailCommand, Outgoing};
+use crate::config::Settings;
 use crate::failure::Failure;
-use crate::output::{output, table};
+use crate::output::{self, output, table};
 
-/// Runs an `afield mail` subcommand.
-pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failure> {
+/// Runs an `afield mail` subcommand, with the mailboxes of `node` or else the agent's.
+pub fn mail(command: MailCommand, settings: &Settings, node: Option<&str>) -> Result<u8, Failure> {
+    let connect = || hub::connect(settings, node);
     match command {
         MailCommand::Send {
-            patience,
-            direct,
+            mail,
             received,
             unacknowledged,
-            name,
-            message,
         } => {
-            let body = body(message)?;
             let delivery = match (received, unacknowledged) {
                 (true, _) => Delivery::Received,
                 (_, true) => Delivery::Unacknowledged,
                 _ => Delivery::Kept,
             };
-            let how = SendOptions {
-                delivery,
-                direct,
-                wait: limit(&patience),
-            };
-            let mailbox = authority.connect()?.mailbox(&name);
-            { mailbox }
-                .send_with(&body, &how)
-                .map_err(|error| mailbox_failure(&name, error))?;
-            Ok(0)
+            let (body, how) = prepare(&mail, delivery)?;
+            let sent = connect()?.mailbox(&mail.name).send_with(&body, &how);
+            sent.map_err(|error| mailbox_failure(&mail.name, error))?;
         }
-        MailCommand::Call {
-            patience,
-            direct,
-            name,
-            message,
-        } => {
-            let body = body(message)?;
-            let how = SendOptions {
-                delivery: Delivery::Received,
-                direct,
-                wait: limit(&patience),
-            };
-            let mut mailbox = authority.connect()?.mailbox(&name);
-            let answer = mailbox
-                .call(&body, &how)
-                .map_err(|error| mailbox_failure(&name, error))?;
+        MailCommand::Call(mail) => {
+            let (body, how) = prepare(&mail, Delivery::Received)?;
+            let answer = connect()?.mailbox(&mail.name).call(&body, &how);
+            let answer = answer.map_err(|error| mailbox_failure(&mail.name, error))?;
             print(&answer, false)?;
-            Ok(0)
         }
         MailCommand::Receive {
             patience,
@@ -67,7 +43,7 @@ pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failu
             name,
             command,
         } => {
-            let mut mailbox = authority.connect()?.mailbox(&name);
+            let mut mailbox = connect()?.mailbox(&name);
             loop {
                 let Some(message) = mailbox.receive(limit(&patience))? else {
                     return Ok(hub::EXIT_UNAVAILABLE);
@@ -80,12 +56,12 @@ pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failu
         }
         MailCommand::Open { name } => {
             let line = LineWriter::new("open").word(&name).finish();
-            let reply = authority.connect()?.ask(&line, &[])?;
+            let reply = connect()?.ask(&line, &[])?;
             output(&format!("{}\n", String::from_utf8_lossy(&reply.body)))?;
-            Ok(0)
         }
-        MailCommand::List { json } => list(json, authority),
+        MailCommand::List { json } => list(json, settings, node)?,
     }
+    Ok(0)
 }
 
 fn mailbox_failure(name: &str, error: Error) -> Failure {
@@ -96,24 +72,27 @@ fn mailbox_failure(name: &str, error: Error) -> Failure {
     }
 }
 
-/// Returns the message given on the command line, or else reads it from standard input.
-fn body(message: Option<OsString>) -> Result<Vec<u8>, Failure> {
-    let body = match message {
-        Some(text) => text.into_vec(),
+/// Returns the message given on the command line, or else read from standard input, and how to send it.
+fn prepare(mail: &Outgoing, delivery: Delivery) -> Result<(Vec<u8>, SendOptions), Failure> {
+    let body = match &mail.message {
+        Some(text) => text.as_encoded_bytes().to_vec(),
         None => {
             let mut body = Vec::new();
             let most = MESSAGE_BYTES_MAX as u64 + 1;
             let read = io::stdin().lock().take(most).read_to_end(&mut body);
-            read.map_err(|error| Failure::internal(format!("standard input: {error}")))?;
+            read.map_err(|error| failure!("standard input: {error}"))?;
             body
         }
     };
-    match body.len() {
-        bytes if bytes > MESSAGE_BYTES_MAX => Err(Failure::internal(format!(
-            "a message is limited to {MESSAGE_BYTES_MAX} bytes: send the name of a file"
-        ))),
-        _ => Ok(body),
+    if body.len() > MESSAGE_BYTES_MAX {
+        bail!("a message is limited to {MESSAGE_BYTES_MAX} bytes: send the name of a file");
     }
+    let how = SendOptions {
+        delivery,
+        direct: mail.direct,
+        wait: limit(&mail.patience),
+    };
+    Ok((body, how))
 }
 
 /// Prints a received message or passes it to the command `words`, and acknowledges it on success.
@@ -133,9 +112,7 @@ fn process(
     if message.is_call {
         command.stdout(Stdio::piped());
     }
-    let mut child = command
-        .spawn()
-        .map_err(|error| Failure::not_started(command.get_program(), &error))?;
+    let mut child = hub::spawn(&mut command)?;
     let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
     // A command need not read its message.
     afield_home_sys::signals::ignore_broken_pipes();
@@ -148,9 +125,7 @@ fn process(
     let status = child.wait().map_err(Failure::internal)?;
     let answer = answer.map_err(Failure::internal)?;
     if answer.len() > MESSAGE_BYTES_MAX {
-        return Err(Failure::internal(format!(
-            "a reply is limited to {MESSAGE_BYTES_MAX} bytes"
-        )));
+        bail!("a reply is limited to {MESSAGE_BYTES_MAX} bytes");
     }
     if status.success() {
         mailbox.answer(&answer)?;
@@ -166,41 +141,26 @@ fn print(body: &[u8], is_one_of_many: bool) -> Result<(), Failure> {
     let end: &[u8] = if needs_end { b"\n" } else { b"" };
     let written = stdout.write_all(body).and_then(|()| stdout.write_all(end));
     let written = written.and_then(|()| stdout.flush());
-    written.map_err(|error| Failure::internal(format!("standard output: {error}")))
+    written.map_err(|error| failure!("standard output: {error}"))
 }
 
-fn list(as_json: bool, authority: &Authority<'_>) -> Result<u8, Failure> {
-    let reply = match authority.connect_if_running()? {
-        Some(mut hub) => Some(hub.ask("mailboxes", &[])?),
-        None => None,
+fn list(as_json: bool, settings: &Settings, node: Option<&str>) -> Result<(), Failure> {
+    let reply = hub::ask(settings, node, "mailboxes")?;
+    let lines = Vec::from_iter(reply.iter().flat_map(|reply| reply.lines()));
+    let object = |line: &Line<'_>| {
+        let number = |key| line.number::<u64>(key).ok().flatten();
+        json!({
+            "name": line.name().unwrap_or_default(),
+            "messages": number("messages"),
+            "bytes": number("bytes"),
+            "receivers": number("receivers"),
+        })
     };
-    let lines = reply.iter().flat_map(|reply| reply.lines());
-    let text = if as_json {
-        let object = |line: afield_client::Line<'_>| {
-            let number = |key| line.number::<u64>(key).ok().flatten();
-            json!({
-                "name": line.name().unwrap_or_default(),
-                "messages": number("messages"),
-                "bytes": number("bytes"),
-                "receivers": number("receivers"),
-            })
-        };
-        json_document(lines.map(object).collect::<serde_json::Value>())
-    } else {
-        let row = |line: afield_client::Line<'_>| {
-            let name = line.name().unwrap_or_default().into_owned();
-            [
-                name,
-                display_value(line, "messages"),
-                display_value(line, "bytes"),
-                display_value(line, "receivers"),
-            ]
-        };
-        table(
-            ["MAILBOX", "MESSAGES", "BYTES", "RECEIVERS"],
-            &lines.map(row).collect::<Vec<_>>(),
-        )
+    let row = |line: &Line<'_>| {
+        let value = |key| display_value(*line, key);
+        let name = line.name().unwrap_or_default().into_owned();
+        [name, value("messages"), value("bytes"), value("receivers")]
     };
-    output(&text)?;
-    Ok(0)
+    let heading = ["MAILBOX", "MESSAGES", "BYTES", "RECEIVERS"];
+    output::list(&lines, as_json, object, |all| table(heading, all.iter().map(row)))
 }

@@ -2,16 +2,15 @@
 
 use afield_client::{Service, Wanted};
 use afield_linux::Pid;
-use afield_proto::text::json_document;
 use afield_text::printable;
 use serde_json::json;
 
-use super::hub::{self, Authority, limit};
+use super::hub::{self, limit};
 use super::registries::Registries;
 use crate::cli::NameCommand;
 use crate::config::Settings;
 use crate::failure::Failure;
-use crate::output::{output, table};
+use crate::output::{self, output, table};
 
 /// Runs an `afield name` subcommand to register or look up services.
 pub fn name(command: NameCommand, settings: &Settings, nodes: Vec<String>) -> Result<u8, Failure> {
@@ -25,10 +24,8 @@ pub fn name(command: NameCommand, settings: &Settings, nodes: Vec<String>) -> Re
             command,
         } => {
             let (version, address) = (version.unwrap_or_default(), address.unwrap_or_default());
-            let (id, registered) = binders.publish(&homes, &key, &version, &address)?;
-            let mut command = hub::command(&command, "AFIELD_SERVICE_ID", id);
-            let child = command.spawn();
-            let mut child = child.map_err(|error| Failure::not_started(command.get_program(), &error))?;
+            let (id, registered) = binders.publish(homes, key, version, address)?;
+            let mut child = hub::spawn(&mut hub::command(&command, "AFIELD_SERVICE_ID", id))?;
             let status = child.wait().map_err(Failure::internal)?;
             drop(registered);
             Ok(hub::code(status))
@@ -58,7 +55,7 @@ pub fn name(command: NameCommand, settings: &Settings, nodes: Vec<String>) -> Re
             Ok(0)
         }
         NameCommand::Watch { key } => {
-            let mut hub = binders.any()?.connect()?;
+            let mut hub = hub::connect(settings, binders.any())?;
             let show = |service: &Service, runs| {
                 let state = if runs { "runs" } else { "gone" };
                 let Service { id, pid, address, .. } = service;
@@ -72,19 +69,15 @@ pub fn name(command: NameCommand, settings: &Settings, nodes: Vec<String>) -> Re
                 show(&service, runs)?;
             }
         }
-        NameCommand::List { json } => list(json, &binders.any()?),
+        NameCommand::List { json } => list(json, settings, binders.any()).map(|()| 0),
     }
 }
 
 /// Parses `[NODE:]PID` and returns the pid. Fails if a node is given and the process is not running there.
 fn parse_node_pid(text: &str, settings: &Settings) -> Result<Pid, Failure> {
-    let (node, pid) = match text.rsplit_once(':') {
-        Some((node, pid)) => (Some(node), pid),
-        None => (None, text),
-    };
-    let pid: Pid = pid
-        .parse()
-        .map_err(|_| Failure::internal(format!("{text}: write PID or NODE:PID")))?;
+    let (node, pid) = text.rsplit_once(':').unzip();
+    let pid = pid.unwrap_or(text).parse::<Pid>();
+    let pid = pid.map_err(|_| failure!("{text}: write PID or NODE:PID"))?;
     let Some(node) = node else { return Ok(pid) };
     let processes = afield_proto::agents::processes(&settings.runtime())?;
     let process = processes.iter().find(|process| process.pid == pid);
@@ -97,42 +90,27 @@ fn parse_node_pid(text: &str, settings: &Settings) -> Result<Pid, Failure> {
     }
 }
 
-fn list(as_json: bool, authority: &Authority<'_>) -> Result<u8, Failure> {
-    let reply = match authority.connect_if_running()? {
-        Some(mut hub) => Some(hub.ask("services", &[])?),
-        None => None,
-    };
+fn list(as_json: bool, settings: &Settings, node: Option<&str>) -> Result<(), Failure> {
+    let reply = hub::ask(settings, node, "services")?;
     let lines = reply.iter().flat_map(|reply| reply.lines());
-    let services: Vec<_> = lines
-        .map(|line| (Service::from_line(line), !line.has("unreachable")))
-        .collect();
-    let text = if as_json {
-        let object = |(service, reachable): &(Service, bool)| {
-            json!({
-                "name": service.name,
-                "version": service.version,
-                "id": service.id,
-                "pid": service.pid,
-                "address": service.address,
-                "reachable": reachable,
-            })
-        };
-        json_document(services.iter().map(object).collect::<serde_json::Value>())
-    } else {
-        let row = |(service, reachable): &(Service, bool)| {
-            let state = if *reachable { "runs" } else { "unreachable" };
-            let Service {
-                name,
-                version,
-                id,
-                pid,
-                address,
-            } = service.clone();
-            [name, version, id, pid.to_string(), state.to_owned(), address]
-        };
-        let rows: Vec<_> = services.iter().map(row).collect();
-        table(["NAME", "VERSION", "ID", "PID", "STATE", "ADDRESS"], &rows)
+    let services = Vec::from_iter(lines.map(|line| (Service::from_line(line), !line.has("unreachable"))));
+    let object = |(service, reachable): &(Service, bool)| {
+        json!({
+            "name": service.name,
+            "version": service.version,
+            "id": service.id,
+            "pid": service.pid,
+            "address": service.address,
+            "reachable": reachable,
+        })
     };
-    output(&text)?;
-    Ok(0)
+    let row = |(it, reachable): &(Service, bool)| {
+        let state = if *reachable { "runs" } else { "unreachable" };
+        let pid = it.pid.to_string();
+        [&it.name, &it.version, &it.id, &pid, state, &it.address].map(str::to_owned)
+    };
+    let heading = ["NAME", "VERSION", "ID", "PID", "STATE", "ADDRESS"];
+    output::list(&services, as_json, object, |all| {
+        table(heading, all.iter().map(row))
+    })
 }

@@ -3,12 +3,12 @@
 //! No consensus is needed. While its command runs, a service is registered on every node under the same id,
 //! and is registered again when a lost node returns. Lookups query all nodes.
 
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use afield_client::{Error, Hub, Service, Wanted};
 
-use super::hub::Authority;
+use super::hub;
 use crate::config::Settings;
 use crate::failure::Failure;
 
@@ -25,23 +25,12 @@ pub struct Registries<'a> {
 }
 
 impl Registries<'_> {
-    fn all(&self) -> Vec<Option<String>> {
-        match self.nodes.as_slice() {
-            [] => vec![None],
-            nodes => nodes.iter().cloned().map(Some).collect(),
-        }
-    }
-
     /// Returns the first reachable service registry. The last registry is the fallback, and is returned
-    /// without a connection test.
-    pub fn any(&self) -> Result<Authority<'_>, Failure> {
-        let mut all = self.all();
-        let last = all.pop().flatten();
-        let reached = all.into_iter().find(|node| {
-            let authority = Authority::new(self.settings, node.clone());
-            authority.connect().is_ok()
-        });
-        Ok(Authority::new(self.settings, reached.unwrap_or(last)))
+    /// without a connection test. `None` stands for the agent.
+    pub fn any(&self) -> Option<&str> {
+        let (last, others) = self.nodes.split_last()?;
+        let is_reached = |node: &&String| hub::connect(self.settings, Some(node)).is_ok();
+        Some(others.iter().find(is_reached).unwrap_or(last))
     }
 
     /// Registers a service with each name registry in `self` until the calling process exits. Returns the
@@ -51,30 +40,21 @@ impl Registries<'_> {
     /// the service.
     pub fn publish(
         &self,
-        homes: &[String],
-        key: &str,
-        version: &str,
-        address: &str,
+        homes: Vec<String>,
+        key: String,
+        version: String,
+        address: String,
     ) -> Result<(String, Option<Hub>), Failure> {
         if self.nodes.len() < 2 {
-            let mut hub = self.any()?.connect()?;
-            let id = hub.publish_for(homes, key, version, address, None)?;
+            let mut hub = hub::connect(self.settings, self.any())?;
+            let id = hub.publish_for(&homes, &key, &version, &address, None)?;
             return Ok((id, Some(hub)));
         }
-        let mut id = [0; 8];
-        rustix::rand::getrandom(&mut id, rustix::rand::GetRandomFlags::empty())
-            .map_err(|errno| Failure::internal(std::io::Error::from(errno)))?;
-        let id = format!("{:016x}", u64::from_ne_bytes(id));
-        let (homes, key, version, address) = (
-            homes.to_vec(),
-            key.to_owned(),
-            version.to_owned(),
-            address.to_owned(),
-        );
+        let id = format!("{:016x}", afield_supervisor::random().map_err(Failure::internal)?);
         let own = id.clone();
-        let registered = self.ask_all(move |authority, tell| {
+        self.ask_all(move |settings, node, tell| {
             loop {
-                match authority.connect() {
+                match hub::connect(settings, Some(node)) {
                     Ok(mut hub) => {
                         let published = hub.publish_for(&homes, &key, &version, &address, Some(&own));
                         tell(published.map(drop).map_err(Failure::from));
@@ -85,8 +65,7 @@ impl Registries<'_> {
                 }
                 std::thread::sleep(RETRY_PERIOD);
             }
-        });
-        first(&registered, self.nodes.len())?;
+        })?;
         Ok((id, None))
     }
 
@@ -94,46 +73,36 @@ impl Registries<'_> {
     /// to appear.
     pub fn find(&self, wanted: &Wanted, wait: Duration) -> Result<Vec<Service>, Failure> {
         if self.nodes.len() < 2 {
-            return Ok(self.any()?.connect()?.find(wanted, Some(wait))?);
+            return Ok(hub::connect(self.settings, self.any())?.find(wanted, Some(wait))?);
         }
         let wanted = wanted.clone();
-        let found = self.ask_all(move |authority, tell| {
-            let found = authority
-                .connect()
-                .and_then(|mut hub| Ok(hub.find(&wanted, Some(wait))?));
-            tell(found);
-        });
-        first(&found, self.nodes.len())
+        self.ask_all(move |settings, node, tell| {
+            let hub = hub::connect(settings, Some(node));
+            tell(hub.and_then(|mut hub| Ok(hub.find(&wanted, Some(wait))?)));
+        })
     }
 
-    /// Calls `ask` for each service registry in parallel, and returns a channel that receives the results.
-    /// The threads are detached and may live until the process exits.
+    /// Calls `ask` for each node in parallel, and returns the first success. If all fail, prefers the error from a reachable
+    /// registry. The threads are detached and may live until the process exits.
     fn ask_all<T: Send + 'static>(
         &self,
-        ask: impl Fn(&Authority<'_>, &dyn Fn(Result<T, Failure>)) + Clone + Send + 'static,
-    ) -> Receiver<Result<T, Failure>> {
+        ask: impl Fn(&Settings, &str, &dyn Fn(Result<T, Failure>)) + Clone + Send + 'static,
+    ) -> Result<T, Failure> {
         let (sender, answers) = mpsc::channel();
-        for node in self.all() {
+        for node in self.nodes.clone() {
             let (sender, ask, settings) = (sender.clone(), ask.clone(), self.settings.clone());
-            std::thread::spawn(move || {
-                let tell = |answer| drop(sender.send(answer));
-                ask(&Authority::new(&settings, node), &tell);
-            });
+            std::thread::spawn(move || ask(&settings, &node, &|answer| drop(sender.send(answer))));
         }
-        answers
-    }
-}
+        drop(sender);
 
-/// Waits for the first successful reply from any of `count` service registries. If all fail, prefers the
-/// error from a reachable registry.
-fn first<T>(answers: &Receiver<Result<T, Failure>>, count: usize) -> Result<T, Failure> {
-    let mut trouble = Failure::from(Error::Closed);
-    for answer in answers.iter().take(count) {
-        match answer {
-            Ok(answer) => return Ok(answer),
-            Err(failure) if trouble.code == super::hub::EXIT_UNAVAILABLE => drop(failure),
-            Err(failure) => trouble = failure,
+        let mut trouble = Failure::from(Error::Closed);
+        for answer in answers.iter().take(self.nodes.len()) {
+            match answer {
+                Ok(answer) => return Ok(answer),
+                Err(failure) if trouble.code == hub::EXIT_UNAVAILABLE => drop(failure),
+                Err(failure) => trouble = failure,
+            }
         }
+        Err(trouble)
     }
-    Err(trouble)
 }

@@ -22,7 +22,7 @@ use crate::failure::Failure;
 use crate::output::{clock, output, since};
 
 /// Runs the agent, the per-user daemon at home, until it is stopped or reaches its idle timeout.
-pub fn run(settings: &Settings) -> Result<u8, Failure> {
+pub fn run(settings: &Settings) -> Result<(), Failure> {
     let log_filter = become_daemon(settings)?;
     // A unit that runs this command itself, or a batch job, owns its agent.
     if std::env::var_os(afield_proto::start::READY_VARIABLE).is_some()
@@ -44,7 +44,7 @@ pub fn run(settings: &Settings) -> Result<u8, Failure> {
         Ok(agent_options(&settings, nodes.clone()))
     };
     afield_agent::serve(first, Box::new(reload))?;
-    Ok(0)
+    Ok(())
 }
 
 fn agent_options(settings: &Settings, nodes: KnownNodes) -> AgentOptions {
@@ -52,11 +52,7 @@ fn agent_options(settings: &Settings, nodes: KnownNodes) -> AgentOptions {
     if let Some(file) = &settings.options.config {
         node_arguments.extend(["--config".into(), file.clone().into()]);
     }
-    node_arguments.extend([
-        "--log".into(),
-        settings.log.value.clone().into(),
-        "--embedded-fd".into(),
-    ]);
+    node_arguments.extend(["--log", &settings.log.value, "--embedded-fd"].map(Into::into));
     AgentOptions {
         runtime: settings.runtime(),
         idle: Duration::from_secs(settings.idle_seconds_max.value),
@@ -100,7 +96,9 @@ fn grants(options: &Options) -> afield_agent::Grants {
         let is_known = || {
             settings
                 .spread_nodes()
-                .is_ok_and(|nodes| nodes.iter().any(|NamedNode { place: known, .. }| known == place))
+                .iter()
+                .flatten()
+                .any(|node| node.place == *place)
         };
         let grant = settings.grant(place);
         were_restricted
@@ -142,37 +140,36 @@ fn known_nodes(options: &Options) -> impl Fn() -> Vec<NamedNode> + use<> {
 }
 
 /// Makes each of the user's afield daemons at home reload its configuration.
-pub fn reload(settings: &Settings) -> Result<u8, Failure> {
+pub fn reload(settings: &Settings) -> Result<(), Failure> {
     let runtime = settings.runtime();
     agents::collect(&runtime, |agent| client::manage(agent, Management::Reload))?;
     output(match agents::all(&runtime).is_empty() {
         true => "no agent is running\n",
         false => "configuration reloaded\n",
-    })?;
-    Ok(0)
+    })
 }
 
 /// Stops the agent. Also succeeds if the agent is not running.
-pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
+pub fn stop(settings: &Settings, force: bool) -> Result<(), Failure> {
     match client::stop(&settings.runtime(), force)? {
-        Stopped::None | Stopped::Ended => Ok(0),
-        Stopped::Holds(count) => Err(Failure::internal(format!(
+        Stopped::None | Stopped::Ended => Ok(()),
+        Stopped::Holds(count) => Err(failure!(
             "agent not stopped: programs have {} there (see `afield locks`, `afield name list` and \
              `afield mail list`; `afield agent stop --force` drops them)",
             counted(count, "lock, service or message", "locks, services or messages")
-        ))),
+        )),
         Stopped::Busy(count) => {
             let processes = counted(count, "process is", "processes are");
             let they = if count == 1 { "it" } else { "them" };
-            Err(Failure::internal(format!(
+            Err(failure!(
                 "agent not stopped: {processes} afield (see `afield ps`; `afield agent stop --force` ends {they})"
-            )))
+            ))
         }
     }
 }
 
 /// Prints the status of each of the user's afield daemons at home.
-pub fn status(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
+pub fn status(settings: &Settings, as_json: bool) -> Result<(), Failure> {
     let all = agents::collect(&settings.runtime(), client::status)?;
     let text: String = match (all.split_first(), as_json) {
         (None, false) => "no agent is running\n".to_owned(),
@@ -184,29 +181,24 @@ pub fn status(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
         }
         (Some(_), false) => all.iter().map(status_text).collect(),
     };
-    output(&text)?;
-    Ok(0)
+    output(&text)
 }
 
 fn status_object(status: &Status) -> serde_json::Value {
-    let nodes: Vec<_> = status
-        .nodes
-        .iter()
-        .map(|node| {
-            json!({
-                "name": node.name,
-                "own_name": node.own_name,
-                "cpus": node.cpus,
-                "seconds_without_contact": node.without_contact.map(|span| span.as_secs()),
-            })
+    let nodes = status.nodes.iter().map(|node| {
+        json!({
+            "name": node.name,
+            "own_name": node.own_name,
+            "cpus": node.cpus,
+            "seconds_without_contact": node.without_contact.map(|span| span.as_secs()),
         })
-        .collect();
+    });
     json!({
         "pid": status.pid,
         "version": status.version,
         "started_ms": status.started_ms,
         "processes": status.processes,
-        "nodes": nodes,
+        "nodes": Vec::from_iter(nodes),
     })
 }
 

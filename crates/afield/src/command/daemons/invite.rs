@@ -13,6 +13,7 @@ use afield_link::secure::Identity;
 
 use crate::cli::nodes::{DEFAULT_PORT, Invite};
 use crate::config::Settings;
+use crate::config::node_storage::host_name;
 use crate::failure::Failure;
 use crate::output::output;
 
@@ -45,9 +46,7 @@ pub struct AddressMarker {
 impl AddressMarker {
     pub fn create(runtime: &Path, address: SocketAddr) -> io::Result<Self> {
         let path = runtime.join(format!("{MARKER_PREFIX}{address}"));
-        let file = File::options().read(true).append(true).create(true).open(&path)?;
-        file.lock_shared()?;
-        Ok(Self { path, _lock: file })
+        lock_shared(&path).map(|file| Self { path, _lock: file })
     }
 }
 
@@ -55,6 +54,12 @@ impl Drop for AddressMarker {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
+}
+
+/// Creates a file if necessary, and holds a shared `flock` on it for as long as the result is open.
+pub fn lock_shared(path: &Path) -> io::Result<File> {
+    let file = File::options().read(true).append(true).create(true).open(path)?;
+    file.lock_shared().map(|()| file)
 }
 
 /// Returns the addresses of the node daemons that run with this runtime directory.
@@ -81,7 +86,7 @@ pub fn running_nodes(runtime: &Path) -> Vec<SocketAddr> {
 /// Prints the code alone on standard output, and instructions on standard error.
 pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<(), Failure> {
     let options = choice.options.as_deref().unwrap_or_default();
-    admission::limits_of(options).map_err(|why| Failure::internal(format!("--options: {why}")))?;
+    admission::limits_of(options).map_err(|why| failure!("--options: {why}"))?;
     let invitation = Invitation {
         addresses: addresses(bound),
         key: Identity::load_or_make(&settings.key())?.fingerprint(),
@@ -120,7 +125,6 @@ fn addresses(bound: SocketAddr) -> Vec<String> {
     // Container bridges usually have addresses in 172.16.0.0/12.
     own.sort_by_key(|address| (address.is_private() && address.octets()[0] == 172, *address));
     own.dedup();
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let hosts = std::iter::once(name).chain(own.iter().take(ADDRESSES_MAX).map(Ipv4Addr::to_string));
+    let hosts = std::iter::once(host_name()).chain(own.iter().take(ADDRESSES_MAX).map(Ipv4Addr::to_string));
     hosts.map(|host| format!("{host}:{}", bound.port())).collect()
 }

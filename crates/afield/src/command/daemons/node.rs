@@ -16,16 +16,16 @@ use afield_text::counted;
 use super::become_daemon;
 use super::invite::{self, AddressMarker};
 use crate::apparmor;
-use crate::cli::nodes::{DEFAULT_PORT, Invite};
+use crate::cli::nodes::DEFAULT_PORT;
 use crate::cli::{Node, NodeCommand};
 use crate::config::node_storage::{cache_policy, host_name, login_cache_policy, state_directory};
-use crate::config::{ConfigError, Options, Settings};
-use crate::failure::{Failure, about, error_text};
+use crate::config::{ConfigError, GRACE_SECONDS_MAX, Options, Settings, Source};
+use crate::failure::{Failure, about, at};
 use crate::output::output;
 use crate::sys;
 
 /// Runs or drains a node daemon.
-pub fn execute(choice: &Node, options: Options) -> Result<u8, Failure> {
+pub fn execute(choice: &Node, options: Options) -> Result<(), Failure> {
     apparmor::use_exempt_copy();
     let log = choice.log.clone();
     let options = Options { log, ..options };
@@ -41,35 +41,24 @@ pub fn execute(choice: &Node, options: Options) -> Result<u8, Failure> {
     match (&choice.command, choice.embedded_fd) {
         (Some(NodeCommand::Drain { no_wait, timeout }), _) => drain(&settings, !no_wait, *timeout),
         (_, Some(descriptor)) => embedded(&settings, descriptor),
-        (_, None) => listen(
-            &settings,
-            choice.listen.as_deref(),
-            &choice.invitation,
-            choice.share,
-        ),
+        (_, None) => listen(&settings, choice),
     }
 }
 
-/// Runs the node daemon on `address`, serving the homes whose keys are authorized.
+/// Runs the node daemon, serving the homes whose keys are authorized.
 ///
 /// With `--invite`, prints a one-time code for pairing a new home with this node. If the daemon is already
 /// running, `--invite` prints the code without starting another daemon.
-fn listen(
-    settings: &Settings,
-    address: Option<&str>,
-    invitation: &Invite,
-    shares: bool,
-) -> Result<u8, Failure> {
-    let address = address
-        .map(invite::listen_address)
-        .transpose()
-        .map_err(Failure::internal)?;
+fn listen(settings: &Settings, choice: &Node) -> Result<(), Failure> {
+    let (invitation, shares) = (&choice.invitation, choice.share);
+    let address = choice.listen.as_deref().map(invite::listen_address);
+    let address = address.transpose().map_err(Failure::internal)?;
     let runtime = &settings.runtime_dir.value;
     let is_meant = |running: &_| address.as_ref().is_none_or(|address| address == running);
     if invitation.invite
         && let Some(running) = invite::running_nodes(runtime).into_iter().find(is_meant)
     {
-        return invite::print(settings, running, invitation).map(|()| 0);
+        return invite::print(settings, running, invitation);
     }
     let address = address.unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into());
     afield_linux::features::check_listener().map_err(Failure::internal)?;
@@ -86,15 +75,11 @@ fn listen(
     become_daemon(settings)?;
     let failed = about(format!("listen on {address}"));
     let listener = TcpListener::bind(address).map_err(&failed)?;
-    let sessions = settings.runtime_dir.value.join("sessions");
-    let ended = journal::enable(&sessions).map_err(Failure::internal)?;
+    let ended = journal::enable(&runtime.join("sessions")).map_err(Failure::internal)?;
     if ended > 0 {
         tracing::warn!(ended, "cleaned up stale sessions");
     }
-    let _mark = PidFile::put(&settings.runtime_dir.value).map_err(|error| {
-        let directory = settings.runtime_dir.value.display();
-        Failure::internal(format!("{directory}: {}", error_text(&error)))
-    })?;
+    let _mark = PidFile::put(runtime).map_err(at(runtime))?;
     let name = host_name();
     let bound = listener.local_addr().map_err(&failed)?;
     let marker = AddressMarker::create(runtime, bound).map_err(&failed)?;
@@ -135,16 +120,17 @@ fn listen(
         // The hub would notice by itself, but only after this process has exited.
         afield_proto::client::stop(&hub, true)?;
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Returns the longest time for which this node keeps guests without their home. On a user's own account, home decides.
 fn grace_max(settings: &Settings, is_own: bool) -> Duration {
     const LENT: Duration = Duration::from_secs(3600);
-    let own = Duration::from_secs(crate::config::GRACE_SECONDS_MAX);
-    settings
-        .explicit_grace()
-        .unwrap_or(if is_own { own } else { LENT })
+    match settings.grace_seconds.source {
+        Source::Default if !is_own => LENT,
+        Source::Default => Duration::from_secs(GRACE_SECONDS_MAX),
+        _ => Duration::from_secs(settings.grace_seconds.value),
+    }
 }
 
 /// Keeps a node's lock server running while the returned file is open. `afield node --share` starts this
@@ -153,22 +139,17 @@ fn grace_max(settings: &Settings, is_own: bool) -> Duration {
 fn own_hub(hub: &RuntimeDir) -> Result<File, Failure> {
     hub.prepare()?;
     let path = hub.owners_lock();
-    let opened = File::options().read(true).append(true).create(true).open(&path);
-    opened
-        .and_then(|file| file.lock_shared().map(|()| file))
-        .map_err(about(path.display()))
+    invite::lock_shared(&path).map_err(at(&path))
 }
 
 /// Makes this machine's node refuse new programs and exit once the running ones have finished.
-fn drain(settings: &Settings, waits: bool, seconds_max: Option<u64>) -> Result<u8, Failure> {
+fn drain(settings: &Settings, waits: bool, seconds_max: Option<u64>) -> Result<(), Failure> {
     let directory = &settings.runtime_dir.value;
     let failed = about(directory.display());
     let nodes = drain::drain(directory).map_err(&failed)?;
     if nodes.is_empty() {
-        return Err(Failure::internal(format!(
-            "no node runs here with the runtime directory {}",
-            directory.display()
-        )));
+        let shown = directory.display();
+        bail!("no node runs here with the runtime directory {shown}");
     }
     if let Some(seconds) = seconds_max {
         drain::stop_after(&nodes, Duration::from_secs(seconds));
@@ -176,12 +157,12 @@ fn drain(settings: &Settings, waits: bool, seconds_max: Option<u64>) -> Result<u
     if waits {
         nodes.iter().try_for_each(|node| node.wait()).map_err(&failed)?;
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Relays standard input and output to the user's node daemon. Home runs this on the node after logging in by
 /// ssh. Before relaying, it reports success or failure in lines that begin with `afield-bootstrap`.
-fn bridge(mut options: Options, home: &str, choice: &Node) -> Result<u8, Failure> {
+fn bridge(mut options: Options, home: &str, choice: &Node) -> Result<(), Failure> {
     let (settings, mistake) = match Settings::load(&options) {
         Ok(settings) => (settings, None),
         Err(mistake) => {
@@ -198,7 +179,7 @@ fn bridge(mut options: Options, home: &str, choice: &Node) -> Result<u8, Failure
         && resumed.is_none()
         && let Some((this, its)) = earlier.as_ref().and_then(Locator::other_machine)
     {
-        return output(&format!("afield-bootstrap elsewhere {this} {its}\n")).map(|()| 0);
+        return output(&format!("afield-bootstrap elsewhere {this} {its}\n"));
     }
 
     match connect_bridge(&settings, mistake, home, choice, resumed) {
@@ -211,7 +192,7 @@ fn bridge(mut options: Options, home: &str, choice: &Node) -> Result<u8, Failure
         }
         Err(why) => output(&format!("afield-bootstrap failed {why}\n"))?,
     }
-    Ok(0)
+    Ok(())
 }
 
 fn connect_bridge(
@@ -250,11 +231,9 @@ fn connect_bridge(
 }
 
 /// Runs a node on the home machine itself, serving the one connection inherited as `descriptor`.
-fn embedded(settings: &Settings, descriptor: i32) -> Result<u8, Failure> {
+fn embedded(settings: &Settings, descriptor: i32) -> Result<(), Failure> {
     let descriptor =
         sys::process::adopt_descriptor(descriptor).map_err(about(format!("--embedded-fd {descriptor}")))?;
     become_daemon(settings)?;
-    session::serve_embedded(descriptor, settings.volumes_directory.value.clone())
-        .map_err(Failure::internal)?;
-    Ok(0)
+    session::serve_embedded(descriptor, settings.volumes_directory.value.clone()).map_err(Failure::internal)
 }

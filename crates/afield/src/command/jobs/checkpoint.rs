@@ -1,6 +1,5 @@
 //! The `afield checkpoint` and `afield restore` commands.
 
-use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use crate::contact::{Agent, Need, choice};
 use crate::failure::Failure;
 use crate::job::periodic::{failure, file_stem, schedule, start_agent};
 use crate::job::retry::NO_NODE;
-use crate::output::output;
+use crate::output::{output, show_progress};
 
 /// Maximum time that `afield checkpoint --exit` waits for each saved process to exit after being killed.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(10);
@@ -43,7 +42,7 @@ pub fn follow(pid: Pid, mut settings: Settings) -> Result<(Pid, Settings), Failu
 }
 
 /// Writes a checkpoint of a process.
-pub fn checkpoint(choice: &cli::Checkpoint, settings: &Settings) -> Result<u8, Failure> {
+pub fn checkpoint(choice: &cli::Checkpoint, settings: &Settings) -> Result<(), Failure> {
     let (shown, directory) = (choice.pid, absolute("."));
     let outer = settings.runtime();
     let (pid, runtime) = restore::enter(shown, &outer).map_err(failure)?;
@@ -52,15 +51,11 @@ pub fn checkpoint(choice: &cli::Checkpoint, settings: &Settings) -> Result<u8, F
         std::io::ErrorKind::PermissionDenied => failure(format!("/proc/{pid}/comm: {error}")),
         _ => failure(format!("there is no process {shown}")),
     })?;
-    let default = format!(
-        "{}-{shown}.checkpoint",
-        file_stem(&String::from_utf8_lossy(&name))
-    );
+    let stem = file_stem(&String::from_utf8_lossy(&name));
+    let default = format!("{stem}-{shown}.checkpoint");
     let file = match &choice.output {
         Some(path) if path == Path::new("-") => {
-            return Err(failure(
-                "a checkpoint cannot be written to standard output; name a file",
-            ));
+            bail!("a checkpoint cannot be written to standard output; name a file");
         }
         Some(path) if directory.join(path).is_dir() => path.join(default),
         path => path.clone().unwrap_or_else(|| default.into()),
@@ -71,21 +66,13 @@ pub fn checkpoint(choice: &cli::Checkpoint, settings: &Settings) -> Result<u8, F
         tree: !choice.no_tree,
         exit: choice.exit,
     };
-    let is_terminal = io::stderr().is_terminal();
-    // Progress and warnings are best-effort.
-    let show = |text: &str| {
-        _ = is_terminal.then(|| write!(io::stderr(), "\r\x1b[K{}", afield_text::printable(text)))
+    let show = |progress| match progress {
+        Progress::Copying(count) => show_progress(&format!("{shown}: {} of memory", bytes(count))),
+        Progress::Waiting(why) => show_progress(&format!("{shown}: waiting: {why}")),
+        _ => {}
     };
-    let saved = requests::save(
-        &start_agent(&runtime, settings)?,
-        request,
-        |progress| match progress {
-            Progress::Copying(count) => show(&format!("{shown}: {} of memory", bytes(count))),
-            Progress::Waiting(why) => show(&format!("{shown}: waiting: {why}")),
-            _ => {}
-        },
-    );
-    show("");
+    let saved = requests::save(&start_agent(&runtime, settings)?, request, show);
+    show_progress("");
     let saved = saved.map_err(|error| failure(format!("cannot checkpoint process {shown}: {error}")))?;
     saved.losses.iter().for_each(afield_proto::print_notice);
     let others = match saved.pids.len() {
@@ -109,7 +96,7 @@ pub fn checkpoint(choice: &cli::Checkpoint, settings: &Settings) -> Result<u8, F
             )));
         }
     }
-    Ok(0)
+    Ok(())
 }
 
 fn root_name(checkpoint: &Checkpoint) -> String {
@@ -122,14 +109,10 @@ fn root_name(checkpoint: &Checkpoint) -> String {
 }
 
 /// Turns this process into the one saved in a checkpoint. Returns only on failure.
-pub fn restore(choice: &cli::Restore, settings: &Settings) -> Result<u8, Failure> {
+pub fn restore(choice: &cli::Restore, settings: &Settings) -> Result<(), Failure> {
     crate::apparmor::use_exempt_copy();
-    let mut nodes: Vec<_> = settings
-        .target()?
-        .places(&settings.on.value)
-        .into_iter()
-        .take(1)
-        .collect();
+    let mut nodes = settings.target_nodes()?;
+    nodes.truncate(1);
     let checkpoint = Checkpoint::open(&choice.file).map_err(failure)?;
     if nodes.is_empty()
         && !choice.force
@@ -163,8 +146,7 @@ pub fn restore(choice: &cli::Restore, settings: &Settings) -> Result<u8, Failure
 
     let failed = |error| failure(format!("cannot restore {}: {error}", choice.file.display()));
     if choice.dry_run {
-        output(&restore::dry_run(checkpoint, &how).map_err(failed)?)?;
-        return Ok(0);
+        return output(&restore::dry_run(checkpoint, &how).map_err(failed)?);
     }
 
     Agent::of(settings).log_in(&how.nodes, Need::Required)?;
@@ -176,7 +158,7 @@ pub fn restore(choice: &cli::Restore, settings: &Settings) -> Result<u8, Failure
 /// error.
 ///
 /// Must run in the process that was the job's first deputy.
-pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failure> {
+pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<(), Failure> {
     let why = &choice.reason;
     let failed = |error: &dyn std::fmt::Display| failure(format!("{why}; cannot resume the job: {error}"));
     let mut resumption = Resumption::begin(choice.stderr).map_err(|error| failed(&error))?;
@@ -217,17 +199,20 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
 
     let repeated = Duration::from_micros(requests::now_us().saturating_sub(checkpoint.state.taken_us));
     resumption.has_read_input = !is_input_unread;
+    let is_lost = |node: &NamedNode| {
+        schedule
+            .node
+            .as_ref()
+            .is_some_and(|lost| lost.place == node.place)
+    };
+    let place = match nodes.first() {
+        Some(node) if is_lost(node) => format!("on {} again, in a new session,", node.name),
+        Some(node) => format!("on {}", node.name),
+        None => "at home".to_owned(),
+    };
     resumption.announcement = format!(
-        "{why}; resuming {} ({pid}) {} from its last checkpoint: up to {:.1} s of work is repeated",
+        "{why}; resuming {} ({pid}) {place} from its last checkpoint: up to {:.1} s of work is repeated",
         root_name(&checkpoint),
-        nodes.first().map_or_else(
-            || "at home".to_owned(),
-            |NamedNode { name, place }| match schedule.node.as_ref().is_some_and(|lost| lost.place == *place)
-            {
-                true => format!("on {name} again, in a new session,"),
-                false => format!("on {name}"),
-            }
-        ),
         repeated.as_secs_f64()
     );
     let how = restore::Options {
@@ -257,21 +242,12 @@ fn usable_nodes(
     settings: &Settings,
 ) -> Result<Vec<NamedNode>, Failure> {
     let mut known = settings.spread_nodes()?;
-    known.extend(
-        first
-            .filter(|node| {
-                known
-                    .iter()
-                    .all(|NamedNode { place: other, .. }| other != &node.place)
-            })
-            .cloned(),
-    );
+    let last = first.map(|node| &node.place);
+    if known.iter().all(|node| Some(&node.place) != last) {
+        known.extend(first.cloned());
+    }
     known.retain(|node| node.place != Place::Embedded && settings.grant(&node.place).is_none());
-    let mut usable = choice::rank(
-        &start_agent(runtime, settings)?,
-        first.map(|node| &node.place),
-        &known,
-    );
+    let mut usable = choice::rank(&start_agent(runtime, settings)?, last, &known);
     if !usable.is_empty() {
         usable.push(NamedNode::embedded());
     }

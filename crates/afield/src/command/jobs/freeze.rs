@@ -12,20 +12,19 @@ use crate::failure::Failure;
 use crate::output::output;
 
 /// Freezes or thaws a process and its descendants.
-pub fn freeze(pid: Pid, how: Freeze, settings: Settings) -> Result<u8, Failure> {
+pub fn freeze(pid: Pid, how: Freeze, settings: Settings) -> Result<(), Failure> {
     let (pid, settings) = follow(pid, settings)?;
     let runtime = settings.runtime();
-    let (verb, done) = if how == Freeze::Thaw {
-        ("thaw", "thawed")
-    } else {
-        ("freeze", "froze")
+    let (verb, done) = match how {
+        Freeze::Thaw => ("thaw", "thawed"),
+        _ => ("freeze", "froze"),
     };
     if how != Freeze::Thaw {
         // Processes not started by afield can be frozen too, so no agent may be running yet.
         Agent::of(&settings).start()?;
     }
     let frozen = client::freeze(&agents::of_pid(&runtime, pid), pid, how)
-        .map_err(|error| Failure::internal(format!("cannot {verb} process {pid}: {error}")))?;
+        .map_err(|error| failure!("cannot {verb} process {pid}: {error}"))?;
     let mut text = format!("{done} {pid}");
     if frozen.processes > 1 {
         text += &format!(" ({} processes)", frozen.processes);
@@ -35,10 +34,8 @@ pub fn freeze(pid: Pid, how: Freeze, settings: Settings) -> Result<u8, Failure> 
     }
     output(&(text + "\n"))?;
     let line = |(pid, why): &(Pid, String)| format!("process {pid} is frozen, but keeps its memory: {why}");
-    match frozen.resident.is_empty() {
-        true => Ok(0),
-        false => Err(Failure::internal(notice::join(&Vec::from_iter(
-            frozen.resident.iter().map(line),
-        )))),
+    match &Vec::from_iter(frozen.resident.iter().map(line))[..] {
+        [] => Ok(()),
+        lines => Err(Failure::internal(notice::join(lines))),
     }
 }

@@ -1,25 +1,24 @@
 //! The `afield move` command.
 
 use std::fs;
-use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc::stat_field;
+use afield_home_sys::process::await_end;
+use afield_linux::Pid;
 use afield_linux::proc::ProcessTree;
-use afield_linux::{Pid, pidfd};
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::reports::{Process, Progress};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::{bytes, span};
 use afield_proto::{agents, client};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::cli::Move;
-use crate::config::{Settings, Target};
+use crate::config::Settings;
 use crate::contact::{Agent, Need};
 use crate::failure::Failure;
-use crate::output::output;
+use crate::output::{output, show_progress};
 
 /// How long to wait, after a failed move, to see whether the process was exiting. A guest exits on its node
 /// some time before its deputy does.
@@ -27,12 +26,8 @@ const END_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Migrates a process, optionally with its descendants or its whole job, to the machine selected in
 /// `settings`.
-pub fn to_node(settings: &Settings, choice: &Move) -> Result<u8, Failure> {
-    let place = match settings.target()? {
-        Target::Home => None,
-        // If a launch command provides several instances, use the first.
-        Target::Node(place) | Target::Any(place, _) => Some(place),
-    };
+pub fn to_node(settings: &Settings, choice: &Move) -> Result<(), Failure> {
+    let place = settings.target()?.first_place();
     // Processes not started by afield can be moved too, so no agent may be running yet.
     let agent = Agent::at(agents::of_pid(&settings.runtime(), choice.pid), settings);
     let runtime = agent.start()?;
@@ -69,7 +64,7 @@ pub fn to_node(settings: &Settings, choice: &Move) -> Result<u8, Failure> {
         .map(|(.., message)| message)
         .collect();
     match left.len() {
-        0 => Ok(0),
+        0 => Ok(()),
         _ => Err(Failure::internal(afield_proto::notice::join(&left))),
     }
 }
@@ -81,12 +76,7 @@ fn has_ended(pid: Pid) -> bool {
 
 /// Waits until `deadline` for a process to exit, and returns whether it has.
 fn ends_by(pid: Pid, deadline: Instant) -> bool {
-    if let Ok(pidfd) = pidfd::open(pid)
-        && let Ok(time) = Timespec::try_from(deadline.saturating_duration_since(Instant::now()))
-    {
-        // Whatever `poll` returns, `/proc` is checked below.
-        let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&time));
-    }
+    await_end(pid, deadline.saturating_duration_since(Instant::now()));
     has_ended(pid)
 }
 
@@ -104,18 +94,11 @@ fn move_one(
     force: bool,
 ) -> Result<(), Failure> {
     let name = &settings.on.value;
-    let shows = io::stderr().is_terminal();
-    let show = |text: &str| {
-        if shows {
-            // Progress output is best-effort.
-            let _ = write!(io::stderr(), "\r\x1b[K{}", afield_text::printable(text));
-        }
-    };
     let is_homeward = place.is_none();
     let mut is_lost = false;
     let moved = client::move_to(runtime, pid, place, name, force, |progress| {
         is_lost |= matches!(progress, Progress::Lost);
-        show(&match progress {
+        show_progress(&match progress {
             Progress::Precopy(count) => format!("{pid}: pre-copying {} of memory", bytes(count)),
             Progress::Stopping => format!("{pid}: stopping its threads"),
             Progress::Making => format!("{pid}: restoring it on {name}"),
@@ -124,12 +107,10 @@ fn move_one(
             Progress::Lost => String::new(),
         });
     });
-    show("");
-    let moved = moved.map_err(|error| {
-        Failure::internal(match is_lost || has_ended(pid) {
-            true => format!("process {pid} has ended: {error}"),
-            false => format!("process {pid} stays where it is: {error}"),
-        })
+    show_progress("");
+    let moved = moved.map_err(|error| match is_lost || has_ended(pid) {
+        true => failure!("process {pid} has ended: {error}"),
+        false => failure!("process {pid} stays where it is: {error}"),
     })?;
     let group = match moved.processes {
         0 | 1 => String::new(),

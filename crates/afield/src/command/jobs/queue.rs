@@ -2,17 +2,17 @@
 
 use afield_linux::Pid;
 use afield_proto::queue::{Change, Queued};
-use afield_proto::text::json_document;
 use afield_proto::{agents, client};
+use afield_text::printable;
 use serde_json::json;
 
 use crate::cli::{Queue, QueueCommand};
 use crate::config::Settings;
 use crate::failure::Failure;
-use crate::output::{clock, output, since};
+use crate::output::{clock, list, since};
 
 /// Lists, reprioritizes or removes queued jobs.
-pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
+pub fn queue(choice: &Queue, settings: &Settings) -> Result<(), Failure> {
     let (pid, change) = match choice.command {
         None => (Pid::NONE, Change::Show),
         Some(QueueCommand::Priority { pid, priority }) => (pid, Change::Priority(priority)),
@@ -20,18 +20,12 @@ pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
     };
     let queues = agents::collect(&settings.runtime(), |agent| client::queue(agent, pid, change))?;
     if queues.is_empty() {
-        return Err(Failure::internal(format!(
-            "process {pid} is not queued (see `afield queue`)"
-        )));
+        bail!("process {pid} is not queued (see `afield queue`)");
     }
     if choice.command.is_none() {
-        let queued = queues.concat();
-        output(&match choice.json {
-            true => json_document(queued.iter().map(object).collect::<serde_json::Value>()),
-            false => table(&queued),
-        })?;
+        list(&queues.concat(), choice.json, object, table)?;
     }
-    Ok(0)
+    Ok(())
 }
 
 fn object(job: &Queued) -> serde_json::Value {
@@ -47,28 +41,21 @@ fn object(job: &Queued) -> serde_json::Value {
 }
 
 fn table(queued: &[Queued]) -> String {
-    let machine = |job: &Queued| afield_text::printable(job.machine.as_deref().unwrap_or("any")).to_string();
-    let width = queued
-        .iter()
-        .map(|job| machine(job).chars().count())
-        .fold("MACHINE".len(), usize::max);
+    let machine = |job: &Queued| printable(job.machine.as_deref().unwrap_or("any"));
+    let widths = queued.iter().map(|job| machine(job).chars().count());
+    let width = widths.fold("MACHINE".len(), usize::max);
 
-    let mut text = format!(
-        "{:>7} {:>8} {:<width$} {:>8} COMMAND\n",
-        "PID", "PRIORITY", "MACHINE", "WAITING"
-    );
+    let line = |[pid, priority, place, waits, command]: [String; 5]| {
+        format!("{pid:>7} {priority:>8} {place:<width$} {waits:>8} {command}\n")
+    };
+    let mut text = line(["PID", "PRIORITY", "MACHINE", "WAITING", "COMMAND"].map(String::from));
     for job in queued {
-        let place = machine(job);
-        let waits = if job.is_preempted {
-            "frozen".to_owned()
-        } else {
-            clock(since(job.since_ms))
+        let waits = match job.is_preempted {
+            true => "frozen".to_owned(),
+            false => clock(since(job.since_ms)),
         };
-        let command = afield_text::printable(&job.command);
-        text += &format!(
-            "{:>7} {:>8} {place:<width$} {waits:>8} {command}\n",
-            job.pid, job.priority
-        );
+        let (pid, priority) = (job.pid.to_string(), job.priority.to_string());
+        text += &line([pid, priority, machine(job), waits, printable(&job.command)]);
     }
     text
 }

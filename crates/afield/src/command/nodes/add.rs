@@ -12,10 +12,10 @@ use crate::cli::Nodes;
 use crate::cli::nodes::NodeAdd;
 use crate::config::{Settings, Source, edit};
 use crate::contact::test_job::{self, Interruptions};
-use crate::failure::{Failure, error_text};
+use crate::failure::Failure;
 use crate::output::{output, prompt};
 
-pub fn add(choice: &NodeAdd, settings: &Settings) -> Result<u8, Failure> {
+pub fn add(choice: &NodeAdd, settings: &Settings) -> Result<(), Failure> {
     let mut choices = lab::expand(choice)?;
     ask_about_priority(&mut choices, settings)?;
     match &choices[..] {
@@ -74,7 +74,7 @@ fn agrees(question: &str, suggestion: bool) -> Result<bool, Failure> {
     })
 }
 
-fn add_one(choice: &NodeAdd, settings: &Settings) -> Result<u8, Failure> {
+fn add_one(choice: &NodeAdd, settings: &Settings) -> Result<(), Failure> {
     let (name, file) = (&choice.name, &settings.file.0);
     let is_first = settings.on.source == Source::Default
         && settings.nodes.is_empty()
@@ -82,28 +82,22 @@ fn add_one(choice: &NodeAdd, settings: &Settings) -> Result<u8, Failure> {
 
     // The test job reads the configuration, so the node is saved first and removed again if it fails.
     let Entry { first, is_invited } = save(choice, settings)?.ok_or_else(|| {
-        Failure::internal(format!(
+        failure!(
             "node `{name}` already exists: choose another name, or change it with `afield node set {name}`; \
              a new invitation needs `afield node remove {name}` first"
-        ))
+        )
     })?;
 
-    let interruptions = Interruptions::defer().map_err(|error| Failure::internal(error_text(&error)))?;
-    if let Some(Err(why)) = test_job::run(
-        std::slice::from_ref(&first),
-        true,
-        &interruptions,
-        &settings.options,
-    )
-    .pop()
-    {
+    let interruptions = Interruptions::defer().map_err(Failure::io)?;
+    let names = vec![first];
+    if let Some(Err(why)) = test_job::run(&names, true, &interruptions, &settings.options).pop() {
         if is_invited {
-            return Err(Failure::internal(format!(
+            bail!(
                 "node `{name}` was added, but {why}; once that is fixed, you can use the node without a new invitation"
-            )));
+            );
         }
         edit::remove_node(file, name, false)?;
-        return Err(Failure::internal(format!("node `{name}` was not added: {why}")));
+        bail!("node `{name}` was not added: {why}");
     }
     interruptions.allow();
 
@@ -120,21 +114,17 @@ fn add_one(choice: &NodeAdd, settings: &Settings) -> Result<u8, Failure> {
     }
 
     let query = Nodes {
-        nodes: vec![first],
+        nodes: names,
         allocate: true,
-        cpus: false,
-        jobs: false,
-        json: false,
         timeout: Some(REPORT_SECONDS_MAX),
+        ..Nodes::default()
     };
     list::nodes(&query, &Settings::load(&settings.options)?)?;
-    let on = if is_default {
-        String::new()
-    } else {
-        format!(" --on {name}")
+    let on = match is_default {
+        true => String::new(),
+        false => format!(" --on {name}"),
     };
     output(&format!(
         "\nUse it with `afield run{on} COMMAND` or `afield run --spread COMMAND`.\n"
-    ))?;
-    Ok(0)
+    ))
 }

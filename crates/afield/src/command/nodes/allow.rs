@@ -12,16 +12,15 @@ use crate::failure::Failure;
 use crate::output::output;
 
 pub fn allow(name: &str, choice: &NodeAllow, settings: &Settings) -> Result<(), Failure> {
-    let rights = settings.restricted.get(name).ok_or_else(|| {
-        Failure::internal(format!(
+    let Some(rights) = settings.restricted.get(name) else {
+        bail!(
             "no node named `{name}` has `restrict = true` (see `afield config show`); other nodes may use all your files"
-        ))
-    })?;
+        );
+    };
     let mut ceiling = settings.protected();
-    rights
-        .hide
-        .iter()
-        .for_each(|path| ceiling.hide(&resolve(&path.0).path));
+    for path in &rights.hide {
+        ceiling.hide(&resolve(&path.0).path);
+    }
 
     let (mut additions, mut report) = (Vec::new(), String::new());
     for (key, access, given, granted) in [
@@ -31,15 +30,14 @@ pub fn allow(name: &str, choice: &NodeAllow, settings: &Settings) -> Result<(), 
         for path in given {
             let path = configured_form(path)?;
             if ceiling.access(&resolve(path.as_ref()).path) < access {
-                return Err(Failure::internal(format!(
+                bail!(
                     "cannot let node {name} {key} {path}: it is one of afield's own files, or listed under `hide` in [node.{name}]"
-                )));
+                );
             }
 
-            let remark = if Path::new(&path).exists() {
-                ""
-            } else {
-                ", which does not exist yet; a job with --spread can use it only once it does"
+            let remark = match Path::new(&path).exists() {
+                true => "",
+                false => ", which does not exist yet; a job with --spread can use it only once it does",
             };
             report += &format!("new jobs on node {name} may {key} {path}{remark}\n");
             if granted.iter().all(|old| old.0 != Path::new(&path)) {
@@ -61,8 +59,6 @@ fn configured_form(given: &Path) -> Result<String, Failure> {
     }
 
     path.into_os_string().into_string().map_err(|path| {
-        Failure::internal(format!(
-            "{path:?} is not UTF-8, which the configuration needs: name a directory above it"
-        ))
+        failure!("{path:?} is not UTF-8, which the configuration needs: name a directory above it")
     })
 }

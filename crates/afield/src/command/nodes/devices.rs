@@ -35,17 +35,15 @@ pub fn extend_object((mut node, inventory): (serde_json::Value, &Inventory)) -> 
 /// Formats a node's devices as an indented table. A device whose name starts with `/` is omitted unless this
 /// home can use it, since most machines have a `/dev/kvm` that their users have never asked for.
 pub fn table(inventory: &Inventory) -> String {
-    let mut rows = vec![["DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)];
     let is_listed =
         |device: &&Device| device.is_granted && device.problem.is_none() || !device.name.starts_with('/');
-    for device in inventory.devices.iter().filter(is_listed) {
+    let row = |device: &Device| {
         let detail = device.problem.as_ref().unwrap_or(&device.description);
-        rows.push([device.name.clone(), state_of(device).to_owned(), detail.clone()]);
-    }
-    let table = if rows.len() > 1 {
-        align(&rows, 2)
-    } else {
-        String::new()
+        [device.name.clone(), state_of(device).to_owned(), detail.clone()]
+    };
+    let table = match Vec::from_iter(inventory.devices.iter().filter(is_listed).map(row)) {
+        rows if rows.is_empty() => String::new(),
+        rows => align(["DEVICE", "STATE", "DESCRIPTION"], rows, 2),
     };
     let lines = table.lines().chain(inventory.warnings.iter().map(String::as_str));
     lines.map(|line| format!("  {}\n", printable(line))).collect()

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use afield_dial::trust;
+use afield_proto::client::Purpose;
 use afield_proto::place::{NamedNode, Place, login_url};
 use afield_proto::text::bytes;
 use afield_proto::{agents, progress};
@@ -17,7 +18,7 @@ use crate::config::hosts::{self, Host};
 use crate::config::{Settings, edit};
 use crate::contact::test_job::{self, Interruptions};
 use crate::contact::{Agent, Need};
-use crate::failure::{Failure, error_text};
+use crate::failure::{Failure, at};
 use crate::output::{align, output};
 
 /// Returns one `node add` for each machine that `choice` stands for.
@@ -38,14 +39,10 @@ pub fn expand(choice: &NodeAdd) -> Result<Vec<NodeAdd>, Failure> {
             if (choice.name.contains("://") || choice.name.contains('@'))
                 && trust::check_name(name).is_ok() =>
         {
-            return Err(Failure::internal(format!(
-                "the name comes before the address: use `afield node add {name} ADDRESS`"
-            )));
+            bail!("the name comes before the address: use `afield node add {name} ADDRESS`");
         }
         (None, None) if choice.name.starts_with(afield_link::invitation::SCHEME) => {
-            return Err(Failure::internal(
-                "the node needs a name: use `afield node add NAME LINE`",
-            ));
+            bail!("the node needs a name: use `afield node add NAME LINE`");
         }
         (Some(path), _) => read(path)?,
         (None, Some(addresses)) => hosts::paired(&choice.name, addresses)?,
@@ -61,17 +58,15 @@ pub fn expand(choice: &NodeAdd) -> Result<Vec<NodeAdd>, Failure> {
 }
 
 fn read(path: &Path) -> Result<Vec<Host>, Failure> {
-    let failed = |why: String| Failure::internal(format!("{}: {why}", path.display()));
+    let failed = |why: &str| failure!("{}: {why}", path.display());
     let bytes = match path == Path::new("-") {
         true => afield_text::file::read(io::stdin()),
         false => File::open(path).and_then(afield_text::file::read),
     };
 
-    let text = afield_text::file::decode(&bytes.map_err(|error| failed(error_text(&error)))?);
-    match hosts::parse(&text).map_err(|error| failed(error.to_string()))? {
-        hosts if hosts.is_empty() => Err(failed(
-            "it lists no machine; write one host on each line".to_owned(),
-        )),
+    let text = afield_text::file::decode(&bytes.map_err(at(path))?);
+    match hosts::parse(&text).map_err(|error| failed(&error.to_string()))? {
+        hosts if hosts.is_empty() => Err(failed("it lists no machine; write one host on each line")),
         hosts => Ok(hosts),
     }
 }
@@ -83,7 +78,7 @@ enum Outcome {
     Failed(String),
 }
 
-pub fn add(choices: &[NodeAdd], settings: &Settings) -> Result<u8, Failure> {
+pub fn add(choices: &[NodeAdd], settings: &Settings) -> Result<(), Failure> {
     check(choices)?;
     let logins = choices.iter().filter_map(|choice| {
         let url = choice.address.clone().filter(|url| url.starts_with("ssh://"))?;
@@ -95,15 +90,13 @@ pub fn add(choices: &[NodeAdd], settings: &Settings) -> Result<u8, Failure> {
     });
     Agent::of(settings).log_in(&Vec::from_iter(logins), Need::Preferred)?;
 
-    let interruptions = Interruptions::defer().map_err(|error| Failure::internal(error_text(&error)))?;
-    let mut outcomes: Vec<_> = choices
-        .iter()
-        .map(|choice| match save(choice, settings) {
-            Ok(Some(entry)) => Outcome::Added(entry),
-            Ok(None) => Outcome::Exists,
-            Err(failure) => Outcome::Failed(failure.message),
-        })
-        .collect();
+    let interruptions = Interruptions::defer().map_err(Failure::io)?;
+    let outcome = |choice| match save(choice, settings) {
+        Ok(Some(entry)) => Outcome::Added(entry),
+        Ok(None) => Outcome::Exists,
+        Err(failure) => Outcome::Failed(failure.message),
+    };
+    let mut outcomes = Vec::from_iter(choices.iter().map(outcome));
 
     let names = added(&outcomes);
     let describe = || format!("testing {}", counted(names.len(), "node", "nodes"));
@@ -124,15 +117,13 @@ pub fn add(choices: &[NodeAdd], settings: &Settings) -> Result<u8, Failure> {
     interruptions.allow();
 
     output(&table(choices, &outcomes, &Settings::load(&settings.options)?)?)?;
-    let failed = outcomes
-        .iter()
-        .filter(|outcome| matches!(outcome, Outcome::Failed(_)));
+    let failed = outcomes.iter().filter(|it| matches!(it, Outcome::Failed(_)));
     match failed.count() {
-        0 => output("\nUse them with `afield run --spread COMMAND`.\n").map(|()| 0),
-        count => Err(Failure::internal(format!(
+        0 => output("\nUse them with `afield run --spread COMMAND`.\n"),
+        count => Err(failure!(
             "{count} of {} failed; repeat the command to try again",
             counted(choices.len(), "node", "nodes")
-        ))),
+        )),
     }
 }
 
@@ -142,16 +133,12 @@ fn check(choices: &[NodeAdd]) -> Result<(), Failure> {
         let name = &choice.name;
         trust::check_name(name).map_err(Failure::internal)?;
         afield_daemon::admission::limits_of(choice.options.as_deref().unwrap_or_default())
-            .map_err(|why| Failure::internal(format!("--options: {why}")))?;
+            .map_err(|why| failure!("--options: {why}"))?;
         if choice.default {
-            return Err(Failure::internal(
-                "--default applies to one node: use `afield node set NAME --default` afterwards",
-            ));
+            bail!("--default applies to one node: use `afield node set NAME --default` afterwards");
         }
         if choices[..index].iter().any(|other| other.name == *name) {
-            return Err(Failure::internal(format!(
-                "two machines would be named `{name}`: give each a name and an address"
-            )));
+            bail!("two machines would be named `{name}`: give each a name and an address");
         }
     }
     Ok(())
@@ -169,36 +156,32 @@ fn table(choices: &[NodeAdd], outcomes: &[Outcome], settings: &Settings) -> Resu
     let added = added(outcomes);
     let mut states = Vec::new();
     if !added.is_empty() {
-        let places = settings.places(&added)?;
-        states = agents::nodes(
-            &settings.runtime(),
-            places,
+        let (places, time_max) = (
+            settings.places(&added)?,
             Duration::from_secs(REPORT_SECONDS_MAX.into()),
-            afield_proto::client::Purpose::Use,
-        )?;
+        );
+        states = agents::nodes(&settings.runtime(), places, time_max, Purpose::Use)?;
     }
 
-    let mut rows = vec![["NODE", "RESULT", "CPUS", "MEMORY", ""].map(str::to_owned)];
-    for (choice, outcome) in choices.iter().zip(outcomes) {
-        let mut row = [const { String::new() }; 5];
-        row[0].clone_from(&choice.name);
+    let row = |(choice, outcome): (&NodeAdd, &Outcome)| {
+        let row = |result, cpus, memory, why| [choice.name.clone(), String::from(result), cpus, memory, why];
+        let without_load = |result, why: &str| row(result, String::new(), String::new(), why.to_owned());
         match outcome {
-            Outcome::Exists => "exists".clone_into(&mut row[1]),
-            Outcome::Failed(why) => (row[1], row[4]) = ("failed".to_owned(), why.clone()),
-            Outcome::Added(entry) => {
-                "added".clone_into(&mut row[1]);
-                match states
-                    .iter()
-                    .find(|state| state.node == entry.first)
-                    .map(|state| &state.load)
-                {
-                    Some(Ok(load)) => (row[2], row[3]) = (load.cpus.to_string(), bytes(load.memory_free)),
-                    Some(Err(why)) => row[4].clone_from(why),
-                    None => {}
-                }
-            }
+            Outcome::Exists => without_load("exists", ""),
+            Outcome::Failed(why) => without_load("failed", why),
+            Outcome::Added(entry) => match states.iter().find(|it| it.node == entry.first).map(|it| &it.load)
+            {
+                Some(Ok(load)) => row(
+                    "added",
+                    load.cpus.to_string(),
+                    bytes(load.memory_free),
+                    String::new(),
+                ),
+                Some(Err(why)) => without_load("added", why),
+                None => without_load("added", ""),
+            },
         }
-        rows.push(row);
-    }
-    Ok(align(&rows, 2))
+    };
+    let rows = choices.iter().zip(outcomes).map(row);
+    Ok(align(["NODE", "RESULT", "CPUS", "MEMORY", ""], rows, 2))
 }

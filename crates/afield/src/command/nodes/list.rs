@@ -10,9 +10,10 @@ use afield_linux::machine;
 use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Purpose};
 use afield_proto::place::{NamedNode, Place};
+use afield_proto::print_notice;
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::runtime::RuntimeDir;
-use afield_proto::text::{bytes, json_document, span};
+use afield_proto::text::{bytes, span};
 use afield_sync::mpsc;
 use afield_text::printable;
 use serde_json::json;
@@ -24,17 +25,16 @@ use crate::config::{Settings, hosts};
 use crate::contact::Agent;
 use crate::contact::choice::free_cpus;
 use crate::failure::Failure;
-use crate::output::{align, output};
+use crate::output::{align, json_array, output};
 
 /// Default total timeout for querying all nodes.
 const TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Lists the named nodes, or all that are known or in use.
-pub fn nodes(choice: &Nodes, settings: &Settings) -> Result<u8, Failure> {
+pub fn nodes(choice: &Nodes, settings: &Settings) -> Result<(), Failure> {
     let mut places = settings.places(&hosts::expand_list(&choice.nodes.join(","))?)?;
-    let time_max = choice
-        .timeout
-        .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
+    let seconds = choice.timeout.map(u64::from);
+    let time_max = seconds.map_or(TIME_MAX, Duration::from_secs);
     let runtime = settings.runtime();
     if !places.is_empty() {
         Agent::of(settings).start()?;
@@ -73,14 +73,8 @@ pub fn nodes(choice: &Nodes, settings: &Settings) -> Result<u8, Failure> {
         format!("{}\n", jobs(&states, on_demand))
     } else if choice.json {
         let (caches, inventories) = ask_more();
-        let objects: serde_json::Value = states
-            .iter()
-            .zip(caches)
-            .map(|(state, cache)| object(state, cache))
-            .zip(&inventories)
-            .map(devices::extend_object)
-            .collect();
-        json_document(objects)
+        let objects = states.iter().zip(caches).map(|(it, cache)| object(it, cache));
+        json_array(objects.zip(&inventories).map(devices::extend_object))
     } else if states.is_empty() {
         "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {
@@ -89,7 +83,7 @@ pub fn nodes(choice: &Nodes, settings: &Settings) -> Result<u8, Failure> {
     };
     output(&text)?;
     recover::announce(settings);
-    Ok(0)
+    Ok(())
 }
 
 /// Asks the reachable nodes in parallel, and does without the answers that take longer than `time_max`.
@@ -103,83 +97,60 @@ fn caches_and_devices(
     const THREADS_MAX: usize = 64;
 
     let deadline = Instant::now() + time_max;
-    let place_of = |state: &NodeState| {
-        places
-            .iter()
-            .find(|node| node.name == state.node && state.load.is_ok())
-            .cloned()
+    let reachable = |(index, state): (usize, &NodeState)| {
+        let node = places.iter().find(|node| node.name == state.node)?;
+        state.load.is_ok().then(|| (index, node.clone()))
     };
-    let nodes: Vec<_> = states
-        .iter()
-        .enumerate()
-        .filter_map(|(index, state)| Some((index, place_of(state)?)))
-        .collect();
-    let ((send_cache, heard_caches), (send_devices, heard_devices)) = (mpsc::channel(), mpsc::channel());
+    let nodes = Vec::from_iter(states.iter().enumerate().filter_map(reachable));
+    let (sender, answers) = mpsc::channel();
     for some in nodes.chunks(nodes.len().div_ceil(THREADS_MAX).max(1)) {
-        let (runtime, some, send_cache, send_devices) = (
-            runtime.clone(),
-            some.to_vec(),
-            send_cache.clone(),
-            send_devices.clone(),
-        );
+        let (runtime, some, sender) = (runtime.clone(), some.to_vec(), sender.clone());
         let ask = move |(index, node): (usize, NamedNode)| {
-            send_devices
-                .send((index, client::devices(&runtime, &node, &[]).unwrap_or_default()))
-                .is_ok()
-                && send_cache.send((index, cache::usage(&runtime, &node))).is_ok()
+            let devices = client::devices(&runtime, &node, &[]).unwrap_or_default();
+            let send = |usage| sender.send((index, usage, devices.clone())).is_ok();
+            // The devices are shown even if measuring the cache takes too long.
+            send(None) && send(cache::usage(&runtime, &node))
         };
         if let Err(error) = std::thread::Builder::new().spawn(move || some.into_iter().all(ask)) {
-            afield_proto::print_notice(format!("cannot ask for caches and devices: {error}"));
+            print_notice(format!("cannot ask for caches and devices: {error}"));
         }
     }
-    drop(send_cache);
+    drop(sender);
 
-    let (mut caches, mut inventories): (Vec<_>, Vec<_>) =
-        states.iter().map(|_| (None, Inventory::default())).unzip();
+    let (mut caches, mut inventories) = (vec![None; states.len()], vec![Inventory::default(); states.len()]);
     loop {
-        match heard_caches.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok((index, usage)) => caches[index] = usage,
+        match answers.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok((index, usage, devices)) => (caches[index], inventories[index]) = (usage, devices),
             Err(mpsc::RecvTimeoutError::Disconnected) => break,
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                afield_proto::print_notice(
-                    "some caches or devices are not shown: no answer within the --timeout",
-                );
+                print_notice("some caches or devices are not shown: no answer within the --timeout");
                 break;
             }
         }
     }
-    heard_devices
-        .try_iter()
-        .for_each(|(index, inventory)| inventories[index] = inventory);
     (caches, inventories)
 }
 
 /// Returns the CPU count of home and the open nodes.
 fn jobs(states: &[NodeState], on_demand: u32) -> u32 {
-    let open = states
-        .iter()
-        .flat_map(|state| &state.load)
-        .filter(|load| load.openness == Availability::Open);
-    open.map(|load| load.cpus)
-        .fold(
-            machine::Cpus::now().whole().saturating_add(on_demand),
-            u32::saturating_add,
-        )
-        .min(afield_supervisor::Jobs::MAX)
+    let home = machine::Cpus::now().whole().saturating_add(on_demand);
+    let nodes = sum_cpus(states, |openness| openness == Availability::Open);
+    home.saturating_add(nodes).min(afield_supervisor::Jobs::MAX)
 }
 
 /// Returns the total CPU count of the reachable nodes that still accept new programs. Falls back to this
 /// machine's count, so that `make -j$(afield nodes --cpus)` always works.
 fn cpus(states: &[NodeState], on_demand: u32) -> u32 {
-    let open = states.iter().filter_map(|state| state.load.as_ref().ok());
-    let sum: u32 = open
-        .filter(|load| load.openness != Availability::Draining)
-        .map(|load| load.cpus)
-        .fold(on_demand, u32::saturating_add);
-    match sum {
+    match sum_cpus(states, |openness| openness != Availability::Draining).saturating_add(on_demand) {
         0 => std::thread::available_parallelism().map_or(1, |count| count.get() as u32),
         sum => sum,
     }
+}
+
+fn sum_cpus(states: &[NodeState], counts: fn(Availability) -> bool) -> u32 {
+    let loads = states.iter().flat_map(|state| &state.load);
+    let counted = loads.filter(|load| counts(load.openness));
+    counted.fold(0, |sum, load| sum.saturating_add(load.cpus))
 }
 
 /// A node's speed relative to this machine's.
@@ -257,9 +228,13 @@ fn table(states: &[NodeState], caches: &[Option<CacheUsage>], inventories: &[Inv
         "PROCESSES",
         "PROGRAMS",
     ];
+    let mut names = HashSet::new();
     let row = |(state, cache): (&NodeState, &Option<CacheUsage>)| {
         let mut row = [const { String::new() }; 10];
         row[0].clone_from(&state.node);
+        if !names.insert(state.node.clone()) {
+            row[0].push_str(" (old address)");
+        }
         state_of(state).clone_into(&mut row[1]);
         match &state.load {
             Ok(load) => {
@@ -276,27 +251,14 @@ fn table(states: &[NodeState], caches: &[Option<CacheUsage>], inventories: &[Inv
         }
         row
     };
-    let mut rows = vec![HEADINGS.map(str::to_owned)];
-    rows.extend(states.iter().zip(caches).map(row));
+    let aligned = align(HEADINGS, states.iter().zip(caches).map(row), 2);
 
-    let mut names = HashSet::new();
-    for [name, ..] in rows.iter_mut().skip(1) {
-        if !names.insert(name.clone()) {
-            name.push_str(" (old address)");
-        }
-    }
-
-    let aligned = align(&rows, 2);
     let mut devices = inventories.iter().map(devices::table);
     let details = states
         .iter()
-        .map(|state| details(state) + &devices.next().unwrap_or_default());
-    let details = std::iter::once(String::new()).chain(details);
-    aligned
-        .lines()
-        .zip(details)
-        .flat_map(|(row, details)| [format!("{row}\n"), details])
-        .collect()
+        .map(|it| details(it) + &devices.next().unwrap_or_default());
+    let lines = aligned.lines().zip([String::new()].into_iter().chain(details));
+    lines.map(|(row, details)| format!("{row}\n{details}")).collect()
 }
 
 /// Formats the lines that `afield nodes` prints below a node's row: the node's kernel version, its CPU,

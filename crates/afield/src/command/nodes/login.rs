@@ -19,7 +19,7 @@ pub fn log_in(name: &str, settings: &Settings) -> Result<(), Failure> {
             Place::Ssh(url, _) if connect_on_terminal(url, &runtime.ssh_connection(url)) => {
                 "logged in; waiting jobs continue"
             }
-            Place::Ssh(..) => return Err(Failure::internal(format!("node {name}: ssh could not log in"))),
+            Place::Ssh(..) => bail!("node {name}: ssh could not log in"),
             Place::Shell(_) => {
                 agents::collect(&runtime, |agent| {
                     client::manage(agent, Management::RetryLogin(vec![place.clone()]))

@@ -3,7 +3,6 @@
 mod add;
 mod allow;
 mod devices;
-pub mod key;
 mod lab;
 pub mod list;
 mod login;
@@ -22,10 +21,10 @@ use crate::failure::Failure;
 
 pub fn execute(command: &NodeListCommand, settings: &Settings) -> Result<u8, Failure> {
     match command {
-        NodeListCommand::Add(choice) => add::add(choice, settings),
+        NodeListCommand::Add(choice) => add::add(choice, settings).map(|()| 0),
         NodeListCommand::Login { name } => for_each(name, |name| login::log_in(name, settings)),
         NodeListCommand::Allow(choice) => for_each(&choice.name, |name| allow::allow(name, choice, settings)),
-        NodeListCommand::Set(choice) => set::set(choice, settings),
+        NodeListCommand::Set(choice) => set::set(choice, settings).map(|()| 0),
         NodeListCommand::Volumes(choice) => volumes::volumes(choice, settings),
         NodeListCommand::Clear { name } => for_each(name, |name| cache::clear(name, settings)),
         NodeListCommand::Remove { name, purge } => {

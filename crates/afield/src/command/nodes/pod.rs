@@ -42,21 +42,16 @@ pub fn launcher(options: &[String]) -> Result<Vec<String>, Failure> {
     let words = std::iter::once("afield node pod").chain(options.iter().map(String::as_str));
     let pod = Pod::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
-        let why = text
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .trim_start_matches("error: ");
-        Failure::internal(format!("--kubernetes: {why} (see `afield node pod --help`)"))
+        let why = text.lines().next().unwrap_or_default();
+        let why = why.trim_start_matches("error: ");
+        failure!("--kubernetes: {why} (see `afield node pod --help`)")
     })?;
     if pod.patch.as_ref().is_some_and(|path| path.is_relative()) {
-        return Err(Failure::internal(
-            "--patch is read whenever a pod is created: give its absolute path",
-        ));
+        bail!("--patch is read whenever a pod is created: give its absolute path");
     }
 
     // A name in PATH survives an upgrade.
-    let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
+    let program = std::env::current_exe().map_err(Failure::io)?;
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found =
         std::env::split_paths(&path).find_map(|directory| directory.join("afield").canonicalize().ok());
@@ -69,11 +64,11 @@ pub fn launcher(options: &[String]) -> Result<Vec<String>, Failure> {
 }
 
 /// Connects the standard streams to a shell in the pod.
-pub fn shell(pod: &Pod) -> Result<u8, Failure> {
-    let interruptions = Interruptions::defer().map_err(|error| Failure::internal(error_text(&error)))?;
+pub fn shell(pod: &Pod) -> Result<(), Failure> {
+    let interruptions = Interruptions::defer().map_err(Failure::io)?;
     let launch = Launch::new(pod, interruptions);
     if pod.print {
-        return output(&format!("{:#}\n", launch.manifest().map_err(Failure::internal)?)).map(|()| 0);
+        return output(&format!("{:#}\n", launch.manifest().map_err(Failure::internal)?));
     }
 
     if let Err(error) = launch.await_running() {
@@ -128,13 +123,7 @@ impl<'a> Launch<'a> {
     }
 
     fn manifest(&self) -> Result<Value, PodError> {
-        let Pod {
-            cpus,
-            memory,
-            image,
-            fuse,
-            ..
-        } = self.pod;
+        let pod = self.pod;
         // Kubernetes uses Go's names.
         let architecture = match afield_linux::arch::NAME {
             "x86_64" => "amd64",
@@ -155,7 +144,7 @@ impl<'a> Launch<'a> {
                 "nodeSelector": {"kubernetes.io/os": "linux", "kubernetes.io/arch": architecture},
                 "containers": [{
                     "name": "node",
-                    "image": image,
+                    "image": pod.image,
                     // Kubernetes reduces `$$` to `$`.
                     "command": ["sh", "-c", include_str!("pod.sh").replace('$', "$$")],
                     "securityContext": {
@@ -163,7 +152,7 @@ impl<'a> Launch<'a> {
                         "seccompProfile": unconfined,
                         "appArmorProfile": unconfined,
                     },
-                    "resources": {"limits": {"cpu": cpus, "memory": memory, fuse: "1"}},
+                    "resources": {"limits": {"cpu": pod.cpus, "memory": pod.memory, &pod.fuse: "1"}},
                 }],
             },
         });
@@ -206,6 +195,7 @@ impl<'a> Launch<'a> {
                 shown.clear();
             }
             for reason in reasons.into_iter().filter(|reason| shown.insert(reason.clone())) {
+                // The agent reads these lines, and shows each as a notice.
                 writeln!(io::stderr(), "pod {}: {reason}", self.name)?;
             }
             if self.interruptions.arrive_within(POLL_INTERVAL) {
@@ -261,25 +251,21 @@ impl<'a> Launch<'a> {
 
     /// Runs `kubectl` without the standard streams, which belong to the shell in the pod.
     fn kubectl(&self, arguments: &[&str], input: &str) -> Result<Vec<u8>, PodError> {
-        let mut command = Command::new("kubectl");
-        command.args(self.arguments(arguments));
-        command
+        let mut child = Command::new("kubectl")
+            .args(self.arguments(arguments))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut child = command.spawn()?;
+            .stderr(Stdio::piped())
+            .spawn()?;
 
         // It reads all of a manifest before it prints anything. If it does not, its own message says why.
-        let written = child
-            .stdin
-            .take()
-            .map_or(Ok(()), |mut pipe| pipe.write_all(input.as_bytes()));
+        let written = child.stdin.take().map(|mut it| it.write_all(input.as_bytes()));
         let result = child.wait_with_output()?;
         if !result.status.success() {
             let why = test_job::reason(&result.stderr, result.status);
             return Err(PodError::Kubectl(why));
         }
-        Ok(written.map(|()| result.stdout)?)
+        Ok(written.transpose().map(|_| result.stdout)?)
     }
 
     fn arguments(&self, arguments: &[&str]) -> Vec<OsString> {

@@ -10,9 +10,8 @@ use crate::failure::Failure;
 use crate::output::output;
 
 pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failure> {
-    let is_trusted = TrustedNodes::load(&settings.trusted_nodes())?
-        .named(name)
-        .is_some();
+    let (trusted, file) = (&settings.trusted_nodes(), &settings.file.0);
+    let is_trusted = TrustedNodes::load(trusted)?.named(name).is_some();
     if !is_trusted && !settings.nodes.contains_key(name) {
         return Err(unknown(name));
     }
@@ -20,25 +19,16 @@ pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failu
     // A configured node without a trusted key has no session.
     let places = settings.places(&[name.to_owned()]).unwrap_or_default();
     if purges {
-        cache::purge(settings, &places).map_err(|failure| {
-            Failure::internal(format!(
-                "{failure}; the node stays saved, unless you omit --purge"
-            ))
-        })?;
+        cache::purge(settings, &places)
+            .map_err(|why| failure!("{why}; the node stays saved, unless you omit --purge"))?;
     }
 
     // The key goes first, because the table may hold a restriction.
-    if is_trusted && trust::remove(&settings.trusted_nodes(), name)? {
-        output(&format!(
-            "removed node {name} from {}\n",
-            settings.trusted_nodes().display()
-        ))?;
+    if is_trusted && trust::remove(trusted, name)? {
+        output(&format!("removed node {name} from {}\n", trusted.display()))?;
     }
-    if settings.file.0.is_file() && edit::remove_node(&settings.file.0, name, true)? {
-        output(&format!(
-            "removed node {name} from {}\n",
-            settings.file.0.display()
-        ))?;
+    if file.is_file() && edit::remove_node(file, name, true)? {
+        output(&format!("removed node {name} from {}\n", file.display()))?;
     }
     if was_default {
         output("jobs without `--on` now run on the embedded node\n")?;

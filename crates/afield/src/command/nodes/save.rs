@@ -10,7 +10,9 @@ use afield_proto::text::strip_os_error_codes;
 
 use super::pod;
 use crate::cli::nodes::NodeAdd;
+use crate::config::access::{Key, key};
 use crate::config::node_directories::{NONE, check_saved};
+use crate::config::node_storage::host_name;
 use crate::config::{Settings, edit, slurm};
 use crate::failure::Failure;
 
@@ -32,9 +34,7 @@ pub fn save(choice: &NodeAdd, settings: &Settings) -> Result<Option<Entry>, Fail
     trust::check_name(name).map_err(Failure::internal)?;
     let invitation = invitation_in(choice)?;
     if invitation.is_some() && choice.options.is_some() {
-        return Err(Failure::internal(
-            "the owner of this node sets its limits: give --options to `afield node --invite` there",
-        ));
+        bail!("the owner of this node sets its limits: give --options to `afield node --invite` there");
     }
 
     let trusted = TrustedNodes::load(&settings.trusted_nodes())?;
@@ -79,41 +79,36 @@ fn invitation_in(choice: &NodeAdd) -> Result<Option<Invitation>, Failure> {
         true => format!("for a login by ssh write ssh://{line}"),
         false => "give ssh://[USER@]HOST[:PORT], the line that `afield node --invite` prints on the node, or `-- COMMAND`".to_owned(),
     };
-    Err(Failure::internal(format!(
+    Err(failure!(
         "cannot add `{}`: {remedy}",
         afield_text::printable(&line)
-    )))
+    ))
 }
 
 /// Returns the keys and TOML values of a new node's table in the configuration file.
-fn keys(choice: &NodeAdd) -> Result<Vec<(&'static str, String)>, Failure> {
-    let command = |words: Vec<String>| ("command", toml::Value::from(words).to_string());
+fn keys(choice: &NodeAdd) -> Result<Vec<Key>, Failure> {
     let mut keys = vec![match &choice.address {
-        Some(address) => ("address", toml::Value::from(address.as_str()).to_string()),
-        None if choice.slurm => command(slurm::launcher(&choice.command)),
-        None if choice.kubernetes => command(pod::launcher(&choice.command)?),
-        None => command(choice.command.clone()),
+        Some(address) => key("address", address.as_str()),
+        None if choice.slurm => key("command", slurm::launcher(&choice.command)),
+        None if choice.kubernetes => key("command", pod::launcher(&choice.command)?),
+        None => key("command", choice.command.clone()),
     }];
     keys.extend(own_keys(choice)?);
-    keys.extend(
-        choice
-            .options
-            .as_deref()
-            .or((choice.slurm || choice.kubernetes).then_some(slurm::OPTIONS))
-            .map(|options| ("options", toml::Value::from(options).to_string())),
-    );
-    keys.extend(choice.count.map(|count| ("count", count.to_string())));
-    keys.extend(
-        choice
-            .idle_seconds
-            .map(|seconds| ("idle_seconds", seconds.to_string())),
-    );
+    let default = (choice.slurm || choice.kubernetes).then_some(slurm::OPTIONS);
+    keys.extend(choice.options.as_deref().or(default).map(|it| key("options", it)));
+    keys.extend(launcher_keys(choice.count, choice.idle_seconds));
     Ok(keys)
 }
 
+/// Returns the keys that save the arguments of `--count` and `--idle-seconds`.
+pub fn launcher_keys(count: Option<u32>, idle_seconds: Option<u32>) -> impl Iterator<Item = Key> {
+    let given = [("count", count), ("idle_seconds", idle_seconds)].into_iter();
+    given.filter_map(|(name, value)| Some(key(name, value?)))
+}
+
 /// Returns the keys that also apply to a node by invitation.
-fn own_keys(choice: &NodeAdd) -> Result<Vec<(&'static str, String)>, Failure> {
-    let restrict = choice.restrict.then(|| ("restrict", "true".to_owned()));
+fn own_keys(choice: &NodeAdd) -> Result<Vec<Key>, Failure> {
+    let restrict = choice.restrict.then(|| key("restrict", true));
     Ok(restrict.into_iter().chain(saved_key(&choice.node_dir)?).collect())
 }
 
@@ -122,18 +117,18 @@ fn own_keys(choice: &NodeAdd) -> Result<Vec<(&'static str, String)>, Failure> {
 fn accept(
     invitation: &Invitation,
     name: &str,
-    mut keys: Vec<(&'static str, String)>,
+    mut keys: Vec<Key>,
     settings: &Settings,
 ) -> Result<(), Failure> {
     let identity = Identity::load_or_make(&settings.key())?;
     let user = std::env::var("LOGNAME").or_else(|_| std::env::var("USER"));
     let user = user.map_or_else(|_| String::new(), |user| user + "@");
-    let remark = format!("{user}{}", rustix::system::uname().nodename().to_string_lossy());
+    let remark = user + &host_name();
     let address = afield_dial::nodes::redeem(invitation, name, &identity, &remark)
         .map_err(|error| Failure::internal(strip_os_error_codes(&error.to_string())))?;
     // The node must never be trusted without its restriction.
     if !keys.is_empty() {
-        keys.insert(0, ("address", toml::Value::from(address.as_str()).to_string()));
+        keys.insert(0, key("address", address.as_str()));
         edit::add_node(&settings.file.0, name, &keys)?;
     }
     let node = TrustedNode {
@@ -146,19 +141,15 @@ fn accept(
 }
 
 /// Returns the key and TOML value that save the arguments of `--node-dir`, if there are any.
-pub fn saved_key(given: &[String]) -> Result<Option<(&'static str, String)>, Failure> {
-    let directories: Vec<&str> = given
-        .iter()
-        .map(String::as_str)
-        .filter(|text| *text != NONE)
-        .collect();
+pub fn saved_key(given: &[String]) -> Result<Option<Key>, Failure> {
+    let directories = Vec::from_iter(given.iter().map(String::as_str).filter(|text| *text != NONE));
     for text in &directories {
-        check_saved(text).map_err(|why| Failure::internal(format!("--node-dir {text}: {why}")))?;
+        check_saved(text).map_err(|why| failure!("--node-dir {text}: {why}"))?;
     }
-    Ok((!given.is_empty()).then(|| ("dirs", toml::Value::from(directories).to_string())))
+    Ok((!given.is_empty()).then(|| key("dirs", directories)))
 }
 
 pub fn unknown(name: &str) -> Failure {
     let name = afield_text::printable(name);
-    Failure::internal(format!("no saved node is named `{name}` (see `afield nodes`)"))
+    failure!("no saved node is named `{name}` (see `afield nodes`)")
 }

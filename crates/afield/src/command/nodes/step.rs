@@ -41,15 +41,12 @@ pub fn shell(step: &Step) -> Failure {
     });
 
     let error = srun(step, gpus.as_deref()).arg("sh").exec();
-    Failure::internal(format!(
-        "cannot run `srun`: {}; add it to PATH",
-        error_text(&error)
-    ))
+    failure!("cannot run `srun`: {}; add it to PATH", error_text(&error))
 }
 
 /// Returns the option that gets the job's GPUs on the step's machine, if one is needed.
 fn choose_gpus(step: &Step) -> Result<Option<String>, Failure> {
-    let description = describe(&step.job).map_err(|why| Failure::internal(format!("scontrol: {why}")))?;
+    let description = describe(&step.job).map_err(|why| failure!("scontrol: {why}"))?;
     let mut options = gpu_options(&description, step).unwrap_or_default();
     if options.len() < 2 {
         return Ok(options.pop());
@@ -61,7 +58,7 @@ fn choose_gpus(step: &Step) -> Result<Option<String>, Failure> {
         result.is_ok_and(|result| result.status.success())
     };
     let working = options.into_iter().find(starts).map(Some);
-    working.ok_or_else(|| Failure::internal("Slurm does not give a step all of the machine's GPUs"))
+    working.ok_or_else(|| failure!("Slurm does not give a step all of the machine's GPUs"))
 }
 
 /// Returns the step's command, without the program to run.
@@ -97,7 +94,7 @@ fn describe(job: &str) -> Result<String, Failure> {
         .args(["--details", "show", "job", job])
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| Failure::internal(error_text(&error)))?;
+        .map_err(Failure::io)?;
 
     match result.status.success() {
         true => Ok(String::from_utf8_lossy(&result.stdout).into_owned()),
@@ -146,7 +143,7 @@ fn gpu_count(resources: &str) -> u32 {
     let count = |entry: &str| {
         let rest = entry
             .strip_prefix("gpu")
-            .filter(|rest| rest.starts_with([':', '(']))?;
+            .filter(|it| it.starts_with([':', '(']))?;
         let counted = rest.split("(IDX").next()?.trim_end_matches(')');
         counted.rsplit(':').next()?.parse().ok()
     };

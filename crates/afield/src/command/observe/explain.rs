@@ -1,6 +1,5 @@
 //! The `afield explain` command.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use afield_linux::Pid;
@@ -13,10 +12,8 @@ use afield_proto::{agents, client};
 use afield_text::{counted, printable};
 use serde_json::json;
 
-use crate::config::Settings;
 use crate::events::{self, Event};
 use crate::failure::Failure;
-use crate::output::output;
 
 /// Maximum number of operations that `afield explain` lists per category of round trips. An operation is, for
 /// example, one system call. JSON output has no limit.
@@ -26,14 +23,8 @@ const OPERATIONS_MAX: usize = 6;
 const PATHS_MAX: usize = 10;
 const PATH_OPERATIONS_MAX: usize = 3;
 
-/// Prints where a process ran and why, and the round trips to home that it and its job made.
-pub fn explain(settings: &Settings, pid: Pid, as_json: bool) -> Result<u8, Failure> {
-    output(&report(&settings.runtime(), pid, as_json)?)?;
-    Ok(0)
-}
-
-/// Returns the output of `afield explain PID`. For a process that never left home or a child that has exited,
-/// the output comes from the event log alone.
+/// Says where a process ran and why, and which round trips to home it and its job made. For a process that never left home or
+/// a child that has exited, the output comes from the event log alone.
 pub fn report(runtime: &RuntimeDir, pid: Pid, as_json: bool) -> Result<String, Failure> {
     let explained = client::explain(&agents::of_pid(runtime, pid), pid)?;
     let history = events::history(runtime, explained.as_ref().map_or(pid, |explained| explained.pid));
@@ -54,9 +45,7 @@ pub fn report(runtime: &RuntimeDir, pid: Pid, as_json: bool) -> Result<String, F
             (json!({"pid": pid, "node": last, "ended": ended}), text)
         }
         (None, None) => {
-            return Err(Failure::internal(format!(
-                "process {pid} is not on a node, and no recent job had this pid (see `afield ps`)"
-            )));
+            bail!("process {pid} is not on a node, and no recent job had this pid (see `afield ps`)");
         }
     };
     object["events"] = history.iter().map(Event::object).collect();
@@ -117,19 +106,12 @@ fn of(lines: &[Line], cause: Cause) -> impl Iterator<Item = &Line> {
 
 fn totals(lines: &[Line]) -> serde_json::Value {
     let count = |count: Count| json!({"trips": count.trips, "bytes": count.bytes});
-    let causes: serde_json::Map<_, _> = Cause::ALL
-        .into_iter()
-        .map(|cause| {
-            let operations: serde_json::Map<_, _> = of(lines, cause)
-                .map(|line| (line.operation.clone(), count(line.count)))
-                .collect();
-            let mut object = count(sum(of(lines, cause)));
-            object["operations"] = operations.into();
-            (key(cause).to_owned(), object)
-        })
-        .collect();
     let mut object = count(sum(lines));
-    object["causes"] = causes.into();
+    for cause in Cause::ALL {
+        let operations = of(lines, cause).map(|line| (line.operation.clone(), count(line.count)));
+        object["causes"][key(cause)] = count(sum(of(lines, cause)));
+        object["causes"][key(cause)]["operations"] = operations.collect();
+    }
     object
 }
 
@@ -170,19 +152,14 @@ fn object(explained: &Explained) -> serde_json::Value {
 }
 
 fn text(explained: &Explained) -> String {
-    let mut text = String::new();
     let command = printable(&explained.command);
-    let _ = writeln!(text, "{} {command}\n{}", explained.pid, whereabouts(explained));
+    let mut text = format!("{} {command}\n{}\n", explained.pid, whereabouts(explained));
     if let Some(why) = explained.pinned.as_ref().filter(|_| !explained.ended) {
-        let _ = writeln!(text, "stays on its node: {}", printable(why));
+        text += &format!("stays on its node: {}\n", printable(why));
     }
     let (count, last) = &explained.moves;
     if !last.is_empty() {
-        let times = match count {
-            1 => "once".to_owned(),
-            count => format!("{count} times"),
-        };
-        let _ = writeln!(text, "moved {times}:");
+        text += &format!("moved {}:\n", times((*count).into()));
     }
     for moved in last {
         let why = match (&moved.for_call, moved.loss) {
@@ -194,34 +171,25 @@ fn text(explained: &Explained) -> String {
             ),
             (None, None) => String::new(),
         };
-        let _ = writeln!(
-            text,
-            "  from {} to {},{why} paused for {}",
-            printable(&moved.from),
-            printable(&moved.to),
-            span(moved.pause)
-        );
+        let (from, to, pause) = (printable(&moved.from), printable(&moved.to), span(moved.pause));
+        text += &format!("  from {from} to {to},{why} paused for {pause}\n");
     }
-    let is_alone = explained.own.as_ref() == Some(&explained.all);
-    if let Some(own) = explained.own.as_ref().filter(|_| !is_alone) {
-        let _ = writeln!(text, "\nThis process {}", waits(sum(own)));
-        table(&mut text, own);
+    if let Some(own) = explained.own.as_ref().filter(|own| **own != explained.all) {
+        text += &format!("\nThis process {}", waits(own));
     }
-    let _ = writeln!(text, "\nThe job {}", waits(sum(&explained.all)));
-    table(&mut text, &explained.all);
+    text += &format!("\nThe job {}", waits(&explained.all));
     path_table(&mut text, explained.paths.clone());
     let all = sum(&explained.all).trips;
     if let Some(trip) = explained.round_trip.filter(|_| all > 0) {
-        let _ = writeln!(
-            text,
-            "\nEach wait takes a round trip, now {}. One after the other, they add up to {}.",
+        text += &format!(
+            "\nEach wait takes a round trip, now {}. One after the other, they add up to {}.\n",
             span(trip),
             span(trip.mul_f64(all as f64))
         );
     }
     for cause in Cause::ALL {
         if sum(of(&explained.all, cause)).trips > 0 {
-            let _ = writeln!(text, "\nA \"{}\" means:\n  {}", name(cause), meaning(cause));
+            text += &format!("\nA \"{}\" means:\n  {}\n", name(cause), meaning(cause));
         }
     }
     text
@@ -245,33 +213,26 @@ fn whereabouts(explained: &Explained) -> String {
     format!("{place}; {job} {verb} {time}{processes}")
 }
 
-fn waits(count: Count) -> String {
-    match count.trips {
-        0 => "has not waited for home.".to_owned(),
-        1 => "has waited for home once:".to_owned(),
-        trips => format!("has waited for home {trips} times:"),
+fn times(count: u64) -> String {
+    match count {
+        1 => "once".to_owned(),
+        count => format!("{count} times"),
     }
 }
 
-fn table(text: &mut String, lines: &[Line]) {
+/// Returns the end of a sentence about how often its subject has waited, and a table of the causes.
+fn waits(lines: &[Line]) -> String {
     let all = sum(lines);
     if all.trips == 0 {
-        return;
+        return "has not waited for home.\n".to_owned();
     }
 
-    let _ = writeln!(
-        text,
-        "  {:<38} {:>9} {:>7} {:>10}",
-        "FOR", "WAITS", "SHARE", "DATA"
-    );
+    let mut text = format!("has waited for home {}:\n", times(all.trips));
+    text += &format!("  {:<38} {:>9} {:>7} {:>10}\n", "FOR", "WAITS", "SHARE", "DATA");
     let mut row = |name: &str, count: Count| {
         let share = count.trips as f64 * 100.0 / all.trips as f64;
-        let _ = writeln!(
-            text,
-            "  {name:<38} {:>9} {share:>5.1} % {:>10}",
-            count.trips,
-            bytes(count.bytes)
-        );
+        let (trips, data) = (count.trips, bytes(count.bytes));
+        text += &format!("  {name:<38} {trips:>9} {share:>5.1} % {data:>10}\n");
     };
     for cause in Cause::ALL {
         let count = sum(of(lines, cause));
@@ -287,6 +248,7 @@ fn table(text: &mut String, lines: &[Line]) {
             row("  others", rest);
         }
     }
+    text
 }
 
 fn path_table(text: &mut String, mut paths: Paths) {
@@ -302,17 +264,9 @@ fn path_table(text: &mut String, mut paths: Paths) {
             false => line.path,
         };
         let operations = line.operations.iter().take(PATH_OPERATIONS_MAX);
-        let operations: Vec<_> = operations
-            .map(|(name, trips)| format!("{name} {trips}"))
-            .collect();
-        let _ = writeln!(
-            text,
-            "  {:>9} {:>10}  {}  ({})",
-            line.count.trips,
-            bytes(line.count.bytes),
-            printable(&path),
-            operations.join("; ")
-        );
+        let operations = Vec::from_iter(operations.map(|(name, trips)| format!("{name} {trips}")));
+        let (trips, data, path) = (line.count.trips, bytes(line.count.bytes), printable(&path));
+        *text += &format!("  {trips:>9} {data:>10}  {path}  ({})\n", operations.join("; "));
     }
 }
 

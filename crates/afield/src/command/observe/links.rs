@@ -12,14 +12,12 @@ use crate::failure::Failure;
 use crate::output::{align, output};
 
 /// Lists the links to nodes.
-pub fn links(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
+pub fn links(settings: &Settings, as_json: bool) -> Result<(), Failure> {
     let links = agents::collect(&settings.runtime(), client::links)?;
-    let text = match as_json {
+    output(&match as_json {
         true => format!("{:#}\n", links.iter().map(object).collect::<serde_json::Value>()),
         false => table(&links),
-    };
-    output(&text)?;
-    Ok(0)
+    })
 }
 
 /// Converts the status of a connection to a node to JSON. Times are in seconds. Unknown times are null, as
@@ -52,14 +50,11 @@ fn state(transport: Option<&Transport>) -> &'static str {
 }
 
 fn table(links: &[Link]) -> String {
-    let mut rows = vec![
-        [
-            "NODE", "STATE", "RTT", "MIN", "SENT", "RECEIVED", "FRAMES", "UNACKED", "RESUMES", "",
-        ]
-        .map(str::to_owned),
+    let heading = [
+        "NODE", "STATE", "RTT", "MIN", "SENT", "RECEIVED", "FRAMES", "UNACKED", "RESUMES", "",
     ];
-    for link in links {
-        let mut row = [const { String::new() }; 10];
+    let row = |link: &Link| {
+        let mut row = ["", "", "-", "-", "-", "-", "-", "-", "-", ""].map(String::from);
         row[0].clone_from(&link.node);
         row[1] = state(link.transport.as_ref()).to_owned();
         if let Some(of) = &link.transport {
@@ -76,15 +71,10 @@ fn table(links: &[Link]) -> String {
             row[7] = bytes(of.unacknowledged_bytes);
             row[8] = of.resumes.to_string();
         }
-        for field in &mut row[2..9] {
-            if field.is_empty() {
-                field.push('-');
-            }
-        }
-        rows.push(row);
-    }
+        row
+    };
     // The last column is empty, so that the one before it is aligned right.
-    align(&rows, 2)
+    align(heading, links.iter().map(row), 2)
 }
 
 #[cfg(test)]

@@ -16,10 +16,10 @@ use crate::output::output;
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints the event log in causal order.
-pub fn log(choice: &Log, settings: &Settings) -> Result<u8, Failure> {
+pub fn log(choice: &Log, settings: &Settings) -> Result<(), Failure> {
     // This reports an unusable runtime directory, and starts an agent to follow.
     let _hub = match choice.follow {
-        true => Some(hub::connect(settings)?),
+        true => Some(hub::connect(settings, None)?),
         false => hub::connect_if_running(settings)?,
     };
     let mut reader = Reader::new(settings.runtime(), choice.after);
@@ -33,10 +33,10 @@ pub fn log(choice: &Log, settings: &Settings) -> Result<u8, Failure> {
         };
         is_first &= events.is_empty();
         if !choice.follow {
-            return output(&text).map(|()| 0);
+            return output(&text);
         }
         match io::stdout().write_all(text.as_bytes()) {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(0),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             Err(error) => return Err(about("standard output")(error)),
             Ok(()) if reader.agents.is_empty() => return Err(afield_client::Error::Closed.into()),
             Ok(()) => std::thread::sleep(FOLLOW_INTERVAL),

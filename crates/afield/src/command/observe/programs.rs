@@ -1,7 +1,7 @@
 //! `afield explain` without a pid: lists the recorded resource usage of programs. `afield run --spread` uses
 //! these records to choose a machine for each program.
 
-use afield_proto::text::{bytes, json_document, span};
+use afield_proto::text::{bytes, span};
 use afield_sched::{Pins, ProgramSummary};
 use afield_supervisor::program_summaries;
 use afield_text::printable;
@@ -9,20 +9,16 @@ use serde_json::json;
 
 use crate::config::Settings;
 use crate::failure::Failure;
-use crate::output::output;
+use crate::output::list;
 
 /// Maximum number of programs shown when listing their recorded resource usage as text. JSON output has no
 /// limit.
 const ROWS_MAX: usize = 40;
 
 /// Lists the recorded resource usage of programs.
-pub fn programs(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
+pub fn programs(settings: &Settings, as_json: bool) -> Result<(), Failure> {
     let known = program_summaries(&settings.profiles());
-    output(&match as_json {
-        true => json_document(known.iter().map(object).collect::<serde_json::Value>()),
-        false => table(&known, &settings.pins()),
-    })?;
-    Ok(0)
+    list(&known, as_json, object, |known| table(known, &settings.pins()))
 }
 
 fn object(program: &ProgramSummary) -> serde_json::Value {

@@ -1,12 +1,10 @@
 //! The `afield ps` command.
 
-use std::io::IsTerminal;
 use std::path::Path;
 
 use afield_link::undelivered::{Detached, Job};
 use afield_proto::agents;
 use afield_proto::reports::{Process, State};
-use afield_proto::text::json_document;
 use afield_proto::trips::{Cause, Count};
 use afield_text::printable;
 use afield_undelivered::store::Store;
@@ -16,22 +14,17 @@ use super::explain::key;
 use crate::command::storage::recover;
 use crate::config::Settings;
 use crate::failure::Failure;
-use crate::output::{clock, output, since};
+use crate::output::{clock, json_array, output, since};
 
 /// Lists the processes that run on nodes.
-pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
+pub fn ps(settings: &Settings, as_json: bool) -> Result<(), Failure> {
     let mut processes = agents::processes_with_members(&settings.runtime())?;
     processes.extend(recover::orphans(settings));
     // The line above has reported any error.
     let sessions = Store::new(&settings.store()).orphans().unwrap_or_default();
 
     let text = if as_json {
-        json_document(
-            processes
-                .iter()
-                .map(|process| object(process, wait_of(process, &sessions)))
-                .collect::<serde_json::Value>(),
-        )
+        json_array(processes.iter().map(|it| object(it, wait_of(it, &sessions))))
     } else {
         for process in &mut processes {
             if let Some(wait) = wait_of(process, &sessions) {
@@ -39,14 +32,10 @@ pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
             }
         }
 
-        let stdout = std::io::stdout();
-        let columns = stdout
-            .is_terminal()
-            .then(|| rustix::termios::tcgetwinsize(&stdout).ok())
-            .flatten()
-            .map(|size| usize::from(size.ws_col))
-            .filter(|columns| *columns > 0);
-        table(&processes, columns)
+        // Only a terminal has a size.
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
+        let columns = size.map(|size| usize::from(size.ws_col));
+        table(&processes, columns.filter(|columns| *columns > 0))
     };
     output(&text)?;
 
@@ -56,7 +45,7 @@ pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
             "an orphaned job has no process here, so do not `kill` its pid: use `afield recover --end PID`",
         );
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Returns what `process` waits for, if it is a job of these orphaned `sessions`.
@@ -83,7 +72,7 @@ fn state(state: State) -> &'static str {
     }
 }
 
-fn trips(process: &Process) -> u64 {
+pub(super) fn trips(process: &Process) -> u64 {
     process.trips.iter().map(|count| count.trips).sum()
 }
 
@@ -134,10 +123,7 @@ pub(super) fn member_lines(process: &Process, lines_max: usize) -> Vec<String> {
 
 fn by_cause(trips: &[Count; 4]) -> serde_json::Value {
     let named = Cause::ALL.into_iter().zip(trips);
-    named
-        .map(|(cause, count)| (key(cause).to_owned(), count.trips.into()))
-        .collect::<serde_json::Map<_, _>>()
-        .into()
+    named.map(|(cause, count)| (key(cause), count.trips)).collect()
 }
 
 fn object(process: &Process, wait: Option<&str>) -> serde_json::Value {
@@ -170,12 +156,7 @@ fn object(process: &Process, wait: Option<&str>) -> serde_json::Value {
 /// Formats the process table, truncating lines to the terminal width `columns` if given.
 fn table(processes: &[Process], columns: Option<usize>) -> String {
     let width = |heading: &str, text: fn(&Process) -> usize| {
-        processes
-            .iter()
-            .map(text)
-            .chain([heading.len()])
-            .max()
-            .unwrap_or(0)
+        processes.iter().map(text).fold(heading.len(), usize::max)
     };
     let pid = width("PID", |process| process.pid.to_string().len());
     let node = width("NODE", |process| process.node.chars().count());

@@ -1,7 +1,5 @@
 //! The `afield syscalls` command.
 
-use std::fmt::Write;
-
 use afield_abi::syscalls::{self, Row};
 
 use crate::cli::Syscalls;
@@ -9,27 +7,17 @@ use crate::failure::Failure;
 use crate::output::output;
 
 /// Prints the system call table, or the selected rows.
-pub fn syscalls(choice: &Syscalls) -> Result<u8, Failure> {
+pub fn syscalls(choice: &Syscalls) -> Result<(), Failure> {
     if choice.markdown {
-        output(&syscalls::markdown())?;
-        return Ok(0);
+        return output(&syscalls::markdown());
     }
-    let rows: Vec<&Row> = if choice.calls.is_empty() {
-        syscalls::rows().collect()
-    } else {
-        choice
-            .calls
-            .iter()
-            .map(|call| {
-                let row = match call.parse() {
-                    Ok(number) => syscalls::row(number),
-                    Err(_) => syscalls::named(call),
-                };
-                row.ok_or_else(|| {
-                    Failure::internal(format!("no system call `{call}` (unlisted calls are refused)"))
-                })
-            })
-            .collect::<Result<_, _>>()?
+    let find = |call: &String| {
+        let row = call.parse().map_or_else(|_| syscalls::named(call), syscalls::row);
+        row.ok_or_else(|| failure!("no system call `{call}` (unlisted calls are refused)"))
+    };
+    let rows: Vec<&Row> = match choice.calls.is_empty() {
+        true => syscalls::rows().collect(),
+        false => choice.calls.iter().map(find).collect::<Result<_, _>>()?,
     };
     let mut text = format!("{:>3} {:<23} CLASS\n", "NR", "CALL");
     for row in rows {
@@ -38,9 +26,7 @@ pub fn syscalls(choice: &Syscalls) -> Result<u8, Failure> {
             "" => String::new(),
             note => format!("  # {note}"),
         };
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{:>3} {:<23} {class}{note}", row.number, row.name);
+        text += &format!("{:>3} {:<23} {class}{note}\n", row.number, row.name);
     }
-    output(&text)?;
-    Ok(0)
+    output(&text)
 }

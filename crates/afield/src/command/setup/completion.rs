@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use afield_dial::trust::TrustedNodes;
 use afield_linux::proc;
+use afield_proto::reports::Process;
 use afield_proto::{agents, client};
 use afield_text::printable;
 use clap::{Arg, Command, CommandFactory};
@@ -150,10 +151,8 @@ fn word_at_end<'a>(words: &[&'a str], options: &mut Options) -> Option<Word<'a>>
             (Some(_), value) => value,
             (None, "--") => return is_command(operand(command, operands)?).then(|| in_command(index + 1)),
             (None, _) if word.starts_with('-') => {
-                let (name, value) = word
-                    .split_once('=')
-                    .map_or((word, None), |(name, value)| (name, Some(value)));
-                option = option_with_value(command, name);
+                let (name, value) = word.split_once('=').unzip();
+                option = option_with_value(command, name.unwrap_or(word));
                 match value {
                     Some(value) => value,
                     None => continue,
@@ -257,14 +256,8 @@ fn nodes(settings: &Settings, with_built_in: bool) -> Result<Vec<(String, String
 fn jobs(settings: &Settings) -> Result<Vec<(String, String)>, Failure> {
     let runtime = settings.runtime();
     let guests = agents::processes(&runtime)?.into_iter();
-    let mut jobs: Vec<_> = guests
-        .map(|guest| {
-            (
-                guest.pid.to_string(),
-                format!("{} on {}", guest.command, guest.node),
-            )
-        })
-        .collect();
+    let described = |it: Process| (it.pid.to_string(), format!("{} on {}", it.command, it.node));
+    let mut jobs = Vec::from_iter(guests.map(described));
 
     for pid in agents::collect(&runtime, client::home_jobs)? {
         // The job may just have ended.

@@ -63,14 +63,14 @@ fn examine_node(name: &str, settings: &Settings) -> Result<Report, Failure> {
     nodes.truncate(1);
     let NamedNode { place, name } = nodes
         .first()
-        .ok_or_else(|| Failure::internal(format!("`{name}` provides no node")))?;
+        .ok_or_else(|| failure!("`{name}` provides no node"))?;
     Agent::of(settings).log_in(&nodes, Need::Required)?;
 
     let mut report = Report::of_node(name);
     match run_task(place, name, &runtime, Task::Doctor) {
         Ok(Some(json)) => report
             .import(&json)
-            .map_err(|error| Failure::internal(format!("node {name} sent an invalid report: {error}")))?,
+            .map_err(|error| failure!("node {name} sent an invalid report: {error}"))?,
         Ok(None) => {
             for (_, state) in Agent::of(settings).ask(nodes.clone(), Need::Required)? {
                 report.kernel = state.platform.map(|platform| platform.kernel);
@@ -82,12 +82,10 @@ fn examine_node(name: &str, settings: &Settings) -> Result<Report, Failure> {
     }
 
     // The nodes of one launcher share their options.
-    let is_saved = |saved: &&str| settings.nodes.contains_key(*saved);
-    let saved = name
-        .rsplit_once('.')
-        .map(|(saved, _)| saved)
-        .filter(is_saved)
-        .unwrap_or(name);
+    let saved = match name.rsplit_once('.') {
+        Some((launcher, _)) if settings.nodes.contains_key(launcher) => launcher,
+        _ => name,
+    };
     let limits = limits_of(settings.node_options.get(saved).map_or("", String::as_str));
     report.check_direct_access(saved, &limits.unwrap_or_default().direct);
 

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use afield_text::printable;
 
@@ -17,13 +17,16 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     let file = match ProjectFile::find(&directory)? {
         Some(file) => file,
         None if choice.revoke => ProjectFile::removed(&directory, settings)?.ok_or_else(|| {
-            Failure::internal(format!(
+            failure!(
                 "this directory has no {NAME} that applies: run this in the project, or in its main checkout"
-            ))
+            )
         })?,
         None => match offer_copy(&directory, choice)? {
             Some(copy) => write(copy)?,
-            None => create(directory)?,
+            None => write(ProjectFile {
+                bytes: proposal::propose(&directory)?.into(),
+                root: directory,
+            })?,
         },
     };
     let name = file.name();
@@ -83,13 +86,6 @@ fn offer_copy(directory: &Path, choice: &Init) -> Result<Option<ProjectFile>, Fa
     ))?;
     let is_declined = !choice.approve && asks("Copy it to this worktree?")? == Some(false);
     Ok((!is_declined).then_some(ProjectFile { root, ..main }))
-}
-
-fn create(root: PathBuf) -> Result<ProjectFile, Failure> {
-    write(ProjectFile {
-        bytes: proposal::propose(&root)?.into(),
-        root,
-    })
 }
 
 fn write(file: ProjectFile) -> Result<ProjectFile, Failure> {

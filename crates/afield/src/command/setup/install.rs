@@ -8,7 +8,7 @@ use afield_linux::xdg::Base;
 use clap_complete::Shell;
 
 use super::{completion, manual};
-use crate::failure::{Failure, about, error_text};
+use crate::failure::{Failure, at, error_text};
 use crate::output::output;
 
 /// Installation directories.
@@ -41,7 +41,7 @@ impl InstallDirs {
 
 pub fn user_directory(base: Base) -> Result<PathBuf, Failure> {
     base.find()
-        .ok_or_else(|| Failure::internal("HOME is not set: specify a directory with --prefix DIR"))
+        .ok_or_else(|| failure!("HOME is not set: specify a directory with --prefix DIR"))
 }
 
 /// Writes a file, and creates its directory.
@@ -49,13 +49,13 @@ pub fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
     path.parent()
         .map_or(Ok(()), std::fs::create_dir_all)
         .and_then(|()| std::fs::write(path, contents))
-        .map_err(about(path.display()))
+        .map_err(at(path))
 }
 
 /// Installs the shell completions, manual pages and systemd unit.
-pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
+pub fn setup(prefix: Option<PathBuf>) -> Result<(), Failure> {
     let places = match prefix {
-        Some(prefix) => InstallDirs::below(&std::path::absolute(&prefix).unwrap_or(prefix)),
+        Some(prefix) => InstallDirs::below(&crate::config::absolute(prefix)),
         None => InstallDirs::of_user()?,
     };
     let (manuals, mut text) = (places.share.join("man"), String::new());
@@ -73,8 +73,7 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
     );
     text.push_str(&completion_advice(&places.share));
     text.push_str(&manual_advice(&manuals));
-    output(&text)?;
-    Ok(0)
+    output(&text)
 }
 
 /// Returns whether the user's login shell is `name`.
@@ -140,11 +139,9 @@ fn files(places: &InstallDirs) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
     for (path, page) in manual::pages().map_err(Failure::internal)? {
         files.push((places.share.join("man").join(path), page.into_bytes()));
     }
-    let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
-    files.push((
-        places.units.join("afield-node.service"),
-        unit(&program).into_bytes(),
-    ));
+    let program = std::env::current_exe().map_err(Failure::io)?;
+    let service = places.units.join("afield-node.service");
+    files.push((service, unit(&program).into_bytes()));
     Ok(files)
 }
 

@@ -24,24 +24,15 @@ pub fn install(
     python: &Path,
     prefix: Option<PathBuf>,
     settings: &Settings,
-) -> Result<u8, Failure> {
+) -> Result<(), Failure> {
     if node != "any" {
         for name in hosts::expand(node)? {
-            settings.target_among(&name, &mut None)?;
+            settings.target_of(&name)?;
         }
     }
 
-    let plain = |letter: char| {
-        if letter.is_ascii_alphanumeric() || "._".contains(letter) {
-            letter
-        } else {
-            '-'
-        }
-    };
-    let name = format!(
-        "afield-{}",
-        node.to_lowercase().chars().map(plain).collect::<String>()
-    );
+    let is_odd = |letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter);
+    let name = format!("afield-{}", node.to_lowercase().replace(is_odd, "-"));
 
     let (python, standard) = probe(python)?;
     let mut specification = Value::Object(standard);
@@ -49,16 +40,12 @@ pub fn install(
     specification["display_name"] = json!(format!("Python 3 on {node}"));
     specification["interrupt_mode"] = json!("signal");
 
-    let path = data_directory(prefix)?
-        .join("kernels")
-        .join(&name)
-        .join("kernel.json");
+    let path = data_directory(prefix)?.join(format!("kernels/{name}/kernel.json"));
     install::write(&path, format!("{specification:#}\n").as_bytes())?;
     output(&format!(
         "{}\nIn Jupyter, choose the kernel \"Python 3 on {node}\". `jupyter kernelspec remove {name}` removes it.\n",
         path.display()
-    ))?;
-    Ok(0)
+    ))
 }
 
 fn probe(python: &Path) -> Result<(String, Map<String, Value>), Failure> {
@@ -67,26 +54,22 @@ fn probe(python: &Path) -> Result<(String, Map<String, Value>), Failure> {
         .args(["-c", PROBE])
         .stdin(Stdio::null())
         .output();
-    let probe = probe.map_err(|error| {
-        Failure::internal(format!(
-            "{shown}: {}; name an interpreter with --python",
-            error_text(&error)
-        ))
-    })?;
+    let probe =
+        probe.map_err(|it| failure!("{shown}: {}; name an interpreter with --python", error_text(&it)))?;
 
     let printed = String::from_utf8(probe.stdout).unwrap_or_default();
     match serde_json::from_str::<(String, _)>(printed.lines().last().unwrap_or_default()) {
         Ok(found) if probe.status.success() && found.0.starts_with('/') => Ok(found),
-        _ => Err(Failure::internal(format!(
+        _ => Err(failure!(
             "{shown} cannot import ipykernel: run `{shown} -m pip install ipykernel`, or name another interpreter \
              with --python"
-        ))),
+        )),
     }
 }
 
 /// Returns the kernel's command line. With `--stay`, a kernel that waits for its user does not come home.
 fn arguments(node: &str, python: &str, settings: &Settings) -> Result<Vec<String>, Failure> {
-    let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
+    let program = std::env::current_exe().map_err(Failure::io)?;
     let mut words = vec![program.into_os_string()];
     words.extend(settings.options.path_arguments());
     words.extend(["run", "--stay", "--no-project", "--on", node, "--", python].map(OsString::from));
@@ -94,12 +77,8 @@ fn arguments(node: &str, python: &str, settings: &Settings) -> Result<Vec<String
     words.push("-Xfrozen_modules=off".into());
     words.extend(["-m", "ipykernel_launcher", "-f", "{connection_file}"].map(OsString::from));
 
-    let text = |word: OsString| {
-        word.into_string().map_err(|path| {
-            Failure::internal(format!("{path:?} is not UTF-8, which Jupyter needs: rename it"))
-        })
-    };
-    words.into_iter().map(text).collect()
+    let texts: Result<_, _> = words.into_iter().map(OsString::into_string).collect();
+    texts.map_err(|path| failure!("{path:?} is not UTF-8, which Jupyter needs: rename it"))
 }
 
 /// Returns the directory in which Jupyter looks for this user's data, or the one below `prefix`.

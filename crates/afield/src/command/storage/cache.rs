@@ -5,8 +5,8 @@
 //! goes with the last machine that has used it; one that a batch job has used stays. On a node by invitation,
 //! `--purge` does only what `node clear` does.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use afield_daemon::admission::limits_of;
 use afield_daemon::bridge;
@@ -29,7 +29,7 @@ use crate::apparmor;
 use crate::config::{Settings, Source, node_storage};
 use crate::contact::task::run_task;
 use crate::contact::{self, Agent, Need};
-use crate::failure::{Failure, error_text};
+use crate::failure::{Failure, at};
 use crate::output::output;
 
 /// Returns the cache usage of a connected node, or prints why it is unknown.
@@ -61,19 +61,17 @@ fn clear_one(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {
         contact::disconnect(settings, std::slice::from_ref(node))?;
     }
 
-    let copies = match freed.copies {
-        0 => String::new(),
-        size => format!(", and {} of copies of temporary files", bytes(size)),
-    };
-    let projects = match freed.projects {
-        0 => String::new(),
-        size => format!(", and {} of projects' temporary files", bytes(size)),
-    };
-    output(&format!(
-        "cleared {} from the cache of node {}{copies}{projects}\n",
+    let mut text = format!(
+        "cleared {} from the cache of node {}",
         bytes(freed.cache),
         node.name
-    ))
+    );
+    for (size, kind) in [(freed.copies, "copies of"), (freed.projects, "projects'")] {
+        if size > 0 {
+            text += &format!(", and {} of {kind} temporary files", bytes(size));
+        }
+    }
+    output(&(text + "\n"))
 }
 
 /// Connects to a node, and measures or clears what it stores for this home.
@@ -82,7 +80,7 @@ pub fn ask(settings: &Settings, node: &NamedNode, request: StorageRequest) -> Re
         StorageRequest::Measure => "measure the storage",
         StorageRequest::Clear => "clear the cache",
     };
-    let failed = |why: String| Failure::internal(format!("cannot {action} of node {}: {why}", node.name));
+    let failed = |why: String| failure!("cannot {action} of node {}: {why}", node.name);
 
     Agent::of(settings).reach(node, failed)?;
     client::storage(&settings.runtime(), node, request).map_err(|error| failed(error.to_string()))
@@ -132,9 +130,7 @@ pub fn purge(settings: &Settings, nodes: &[NamedNode]) -> Result<(), Failure> {
     let runtime = settings.runtime();
     for node @ NamedNode { name, .. } in nodes {
         if contact::disconnect(settings, std::slice::from_ref(node))? {
-            return Err(Failure::internal(format!(
-                "jobs are running on node {name} (see `afield ps`): end or move them first"
-            )));
+            bail!("jobs are running on node {name} (see `afield ps`): end or move them first");
         }
     }
 
@@ -145,7 +141,7 @@ pub fn purge(settings: &Settings, nodes: &[NamedNode]) -> Result<(), Failure> {
     }
     contact::disconnect(settings, nodes)?;
     for node @ NamedNode { place, name } in nodes {
-        let failed = |why: String| Failure::internal(format!("cannot purge node {name}: {why}"));
+        let failed = |why: String| failure!("cannot purge node {name}: {why}");
         let attempt = || {
             let report = run_task(place, name, &runtime, Task::Purge(home));
             let parse =
@@ -187,28 +183,21 @@ pub fn purge(settings: &Settings, nodes: &[NamedNode]) -> Result<(), Failure> {
 }
 
 /// The node's side of [`purge`], which runs as the copy that a login has installed.
-pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
+pub fn purge_here(settings: &Settings, home: &str) -> Result<(), Failure> {
     let home: Fingerprint = home.parse().map_err(Failure::internal)?;
     let report = |purged| {
         let text = serde_json::to_string_pretty(&purged).map_err(Failure::internal)?;
-        output(&(text + "\n")).map(|()| 0)
+        output(&(text + "\n"))
     };
     let undelivered = afield_undelivered::directory::Directory::new(&settings.volumes_directory.value, home);
-    if undelivered
-        .list()
-        .map_err(|error| failure(undelivered.path(), &error))?
-        .has_work()
-    {
-        return report(Purged::HasVolumes {});
-    }
-    if !Volumes::new(&settings.volumes_directory.value, Some(home))
-        .is_empty()
-        .map_err(Failure::internal)?
+    let volumes = Volumes::new(&settings.volumes_directory.value, Some(home));
+    if undelivered.list().map_err(at(undelivered.path()))?.has_work()
+        || !volumes.is_empty().map_err(Failure::internal)?
     {
         return report(Purged::HasVolumes {});
     }
 
-    let program = apparmor::original_program().map_err(|error| Failure::internal(error_text(&error)))?;
+    let program = apparmor::original_program().map_err(Failure::io)?;
     let local = node_storage::substitute_for(&program);
     let mut kept = uninstall(&program, local.as_deref())?;
 
@@ -280,19 +269,15 @@ fn remove_login_key(key: &Path, home: Fingerprint, is_unused: bool) -> Result<Op
     if Identity::load_or_make(key)?.fingerprint() == home {
         return Ok(Some(Reason::HomesKey));
     }
-    let entries = fs::read_dir(folder).map_err(|error| failure(folder, &error))?;
+    let entries = fs::read_dir(folder).map_err(at(folder))?;
     if !is_unused || entries.count() > 1 {
         return Ok(Some(Reason::UsedKey));
     }
 
-    fs::remove_file(key).map_err(|error| failure(key, &error))?;
+    fs::remove_file(key).map_err(at(key))?;
     remove_if_empty(folder).map(|_| None)
 }
 
 fn remove_if_empty(folder: &Path) -> Result<bool, Failure> {
-    afield_linux::own_files::remove_if_empty(folder).map_err(|error| failure(folder, &error))
-}
-
-fn failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::internal(format!("{}: {}", path.display(), error_text(error)))
+    afield_linux::own_files::remove_if_empty(folder).map_err(at(folder))
 }

@@ -1,12 +1,14 @@
 //! `afield changes`: lists, applies or discards the file changes that `--scratch` jobs have made in their
 //! copy-on-write overlay.
+//!
+//! Summaries are notices, so that standard output lists only the file changes.
 
 use std::path::{Component, Path, PathBuf};
 
 use afield_confine::paths::resolve;
 use afield_gocryptfs::CONFIG_FILE;
 use afield_proto::notice::LINE_BREAK;
-use afield_proto::text::json_document;
+use afield_proto::print_notice;
 use afield_scratch::{
     Change, Conflict, Error, FormerVersion, KeepOptions, Recovery, ScratchStore, printable,
 };
@@ -15,29 +17,32 @@ use rustix::fs::FileType;
 use serde_json::json;
 
 use crate::cli::Changes;
-use crate::config::Settings;
-use crate::config::absolute;
+use crate::config::{Settings, absolute};
 use crate::failure::Failure;
 use crate::job::storage;
-use crate::output::output;
+use crate::output::{json_array, output};
 
 /// Maximum number of paths in an error message.
 const PATHS_MAX: usize = 20;
 
-pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
+pub fn changes(choice: &Changes, settings: &Settings) -> Result<(), Failure> {
     let directory = storage::store(choice.scratch_dir.as_deref(), settings);
     let failure = |error| explain(error, &directory, choice);
     let modifies = (choice.keep || choice.discard) && !choice.dry_run;
     let was_completed = modifies && recover(&directory).map_err(failure)?;
     if modifies && choice.discard && choice.paths.is_empty() {
         ScratchStore::discard_all(&directory).map_err(failure)?;
-        return Ok(report("discarded all changes"));
+        print_notice("discarded all changes");
+        return Ok(());
     }
 
     let store = match ScratchStore::open(&directory, choice.keep || choice.discard).map_err(failure)? {
         Some(store) => store,
-        None if choice.json => return output("[]\n").map(|()| 0),
-        None => return Ok(report("no changes")),
+        None if choice.json => return output("[]\n"),
+        None => {
+            print_notice("no changes");
+            return Ok(());
+        }
     };
     let paths: Vec<PathBuf> = choice.paths.iter().map(|path| canonical(path, &store)).collect();
     let (verb, result) = match (choice.keep, choice.discard, choice.dry_run) {
@@ -50,7 +55,7 @@ pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
     let changes = match result {
         // The interrupted command has applied it.
         Err(Error::NoChange(_)) if was_completed && is_done(&directory, &paths).map_err(failure)? => {
-            return Ok(0);
+            return Ok(());
         }
         result => result.map_err(failure)?,
     };
@@ -58,18 +63,14 @@ pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
     let is_named =
         |change: &Change| change.is_within(&paths) || paths.iter().any(|path| path.starts_with(&change.path));
     if choice.dry_run {
-        changes
-            .iter()
-            .try_for_each(|change| output(&(line(change) + "\n")))?;
+        output(&String::from_iter(changes.iter().map(|it| line(it) + "\n")))?;
     } else if !changes.iter().all(is_named) {
-        let others = changes.iter().filter(|change| !is_named(change));
-        report(&format!(
-            "also {verb}, as part of the same change:{}",
-            indented(others.map(line))
-        ));
+        let others = indented(changes.iter().filter(|it| !is_named(it)).map(line));
+        print_notice(format!("also {verb}, as part of the same change:{others}"));
     }
     let count = counted(changes.len(), "change", "changes");
-    Ok(report(&format!("{verb} {count}")))
+    print_notice(format!("{verb} {count}"));
+    Ok(())
 }
 
 /// Undoes or completes an interrupted `--keep`. Returns true if it was completed.
@@ -77,7 +78,7 @@ fn recover(directory: &Path) -> Result<bool, Error> {
     let Some(recovery) = ScratchStore::recover(directory)? else {
         return Ok(false);
     };
-    report(&match &recovery {
+    print_notice(match &recovery {
         Recovery::Completed => "completed an interrupted --keep".to_owned(),
         Recovery::Undone(saved) => format!("rolled back an interrupted --keep{}", describe_saved(saved)),
     });
@@ -111,19 +112,10 @@ fn keep(store: ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<Vec<
         ),
     ];
     for (paths, text) in notices.iter().filter(|(paths, _)| !paths.is_empty()) {
-        report(&format!(
-            "home may have newer build results; {text}:{}",
-            path_list(paths)
-        ));
+        let paths = path_list(paths);
+        print_notice(format!("home may have newer build results; {text}:{paths}"));
     }
     Ok(kept.changes)
-}
-
-/// Prints a summary for `afield changes` on standard error, so that standard output lists only the file
-/// changes. Returns exit code 0.
-fn report(text: &str) -> u8 {
-    afield_proto::print_notice(text);
-    0
 }
 
 /// Makes `path` absolute and resolves its symbolic links. A link is not followed if the pending `--scratch`
@@ -144,18 +136,15 @@ fn canonical(path: &Path, store: &ScratchStore) -> PathBuf {
     resolved
 }
 
-fn list(store: &ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failure> {
+fn list(store: &ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<(), Failure> {
     if let Err(error) = store.check_not_interrupted() {
-        report(&error.to_string());
+        print_notice(error);
     }
 
     let mut changes = store.changes().map_err(Failure::internal)?;
     changes.retain(|change| change.is_within(paths));
     if choice.json {
-        output(&json_document(
-            changes.iter().map(object).collect::<serde_json::Value>(),
-        ))?;
-        return Ok(0);
+        return output(&json_array(changes.iter().map(object)));
     }
     for change in &changes {
         output(&(line(change) + "\n"))?;
@@ -163,11 +152,10 @@ fn list(store: &ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<u8,
             output(&store.diff(change).map_err(Failure::internal)?)?;
         }
     }
-    Ok(if changes.is_empty() {
-        report("no changes")
-    } else {
-        0
-    })
+    if changes.is_empty() {
+        print_notice("no changes");
+    }
+    Ok(())
 }
 
 fn line(change: &Change) -> String {
@@ -224,19 +212,19 @@ fn explain(error: Error, directory: &Path, choice: &Changes) -> Failure {
             )
         }
         Error::Inseparable(paths) => {
-            return Failure::internal(format!(
+            return failure!(
                 "nothing was discarded, because {error}:{}{LINE_BREAK}Copy what you need from them with `afield run \
                  --scratch cat PATH > COPY`, then name them too.",
                 path_list(paths)
-            ));
+            );
         }
         Error::Undone(_, saved) => {
-            return Failure::internal(format!(
+            return failure!(
                 "{error}; the layer still has all changes{}",
                 describe_saved(saved)
-            ));
+            );
         }
-        Error::Io(..) => return Failure::internal(format!("{error}; the command can be repeated safely")),
+        Error::Io(..) => return failure!("{error}; the command can be repeated safely"),
         _ => return Failure::internal(error),
     };
 

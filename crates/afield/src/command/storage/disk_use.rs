@@ -6,14 +6,13 @@ use afield_content_cache::{StoreError, tree};
 use afield_daemon::{bridge, stored};
 use afield_link::resources::{StorageRequest, Stored};
 use afield_proto::text::bytes;
-use afield_text::{printable, shown_path};
+use afield_text::shown_path;
 use afield_undelivered::snapshots::Snapshots;
 use afield_undelivered::stale_reads::StaleReads;
 use serde_json::json;
 
 use super::cache;
-use crate::config::Settings;
-use crate::config::{absolute, node_storage};
+use crate::config::{Settings, absolute, node_storage};
 use crate::contact;
 use crate::failure::Failure;
 use crate::job::storage;
@@ -58,14 +57,13 @@ pub fn show(names: &[String], is_json: bool, settings: &Settings) -> Result<u8, 
 /// Omits the kinds that take no space.
 fn table(node: Option<&str>, rows: Vec<Row>) -> String {
     let heading = node.map_or("AT HOME".to_owned(), |name| format!("ON {name}"));
-    let mut lines = vec![[heading, "SIZE".to_owned(), "TO FREE IT".to_owned()]];
-    for (_, description, size, remedy) in rows.into_iter().filter(|row| row.2 > 0) {
-        lines.push([description.to_owned(), bytes(size), printable(&remedy)]);
-    }
-
+    let rows = Vec::from_iter(rows.into_iter().filter(|row| row.2 > 0));
     let separator = node.map_or("", |_| "\n");
-    let end = if lines.len() == 1 { "nothing\n" } else { "" };
-    format!("{separator}{}{end}", align(&lines, 1))
+    let end = if rows.is_empty() { "nothing\n" } else { "" };
+
+    let line = |(_, description, size, remedy): Row| [description.to_owned(), bytes(size), remedy];
+    let lines = align([&heading, "SIZE", "TO FREE IT"], rows.into_iter().map(line), 1);
+    format!("{separator}{lines}{end}")
 }
 
 #[rustfmt::skip]

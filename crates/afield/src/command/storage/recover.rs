@@ -6,7 +6,7 @@
 //! seconds after the last contact.
 
 use std::collections::HashMap;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use afield_link::undelivered::Leftovers;
@@ -14,7 +14,7 @@ use afield_linux::Pid;
 use afield_proto::messages::Recovery;
 use afield_proto::place::NamedNode;
 use afield_proto::reports::{Process, State};
-use afield_proto::text::{bytes, json_document};
+use afield_proto::text::bytes;
 use afield_proto::{client, print_notice};
 use afield_text::printable;
 use afield_undelivered::format::{Outcome, Progress};
@@ -25,12 +25,8 @@ use super::recover_copy;
 use crate::cli::Recover;
 use crate::config::Settings;
 use crate::contact::Agent;
-use crate::failure::{EXIT_INTERNAL, Failure, about};
-use crate::output::{clock, confirm, output, since};
-
-fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
-    about(path.display())
-}
+use crate::failure::{EXIT_INTERNAL, Failure, at};
+use crate::output::{clock, confirm, json_array, output, since};
 
 pub fn recover(choice: &Recover, settings: &Settings) -> Result<u8, Failure> {
     contact(choice, settings)?;
@@ -56,16 +52,9 @@ pub fn recover(choice: &Recover, settings: &Settings) -> Result<u8, Failure> {
 
     match (&choice.to, choice.job) {
         (_, Some(job)) if chosen.is_empty() => {
-            return Err(Failure::internal(format!(
-                "no writes of job {job} are saved: see `afield recover`"
-            )));
+            bail!("no writes of job {job} are saved: see `afield recover`");
         }
-        _ if choice.json => output(&json_document(
-            chosen
-                .iter()
-                .map(|saved| report.object(saved))
-                .collect::<serde_json::Value>(),
-        ))?,
+        _ if choice.json => output(&json_array(chosen.iter().map(|it| report.object(it))))?,
         _ if choice.discard => discard(&contents.files, &chosen, &others)?,
         _ if chosen.is_empty() && choice.on.is_some() => output("no undelivered writes are saved\n")?,
         _ if chosen.is_empty() => {
@@ -86,9 +75,9 @@ fn contact(choice: &Recover, settings: &Settings) -> Result<(), Failure> {
             match &Vec::from_iter(orphans(settings).into_iter().filter(|it| it.pid == pid))[..] {
                 [orphan] => orphan.node.clone(),
                 _ => {
-                    return Err(Failure::internal(format!(
+                    bail!(
                         "{pid} does not identify an orphaned job (see `afield ps`): name its node with --on"
-                    )));
+                    );
                 }
             }
         }
@@ -96,9 +85,7 @@ fn contact(choice: &Recover, settings: &Settings) -> Result<(), Failure> {
 
     let names = crate::config::hosts::expand(&name)?;
     if names.len() > 1 && choice.end.is_some() {
-        return Err(Failure::internal(
-            "--end applies to one node: name it without a range",
-        ));
+        bail!("--end applies to one node: name it without a range");
     }
 
     for node in settings.places(&names)? {
@@ -116,7 +103,7 @@ fn contact(choice: &Recover, settings: &Settings) -> Result<(), Failure> {
 }
 
 pub fn ask(settings: &Settings, node: &NamedNode, request: Recovery) -> Result<Leftovers, Failure> {
-    let failed = |why: String| Failure::internal(format!("node {}: {why}", node.name));
+    let failed = |why: String| failure!("node {}: {why}", node.name);
     Agent::of(settings).reach(node, failed)?;
     client::recover(&settings.runtime(), node, request).map_err(|error| failed(error.to_string()))
 }
@@ -149,9 +136,9 @@ pub fn purge(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {
     announce(settings);
     match left.has_work() {
         false => Ok(()),
-        true => Err(Failure::internal(format!(
+        true => Err(failure!(
             "node {name} has undelivered writes, or jobs without a home: see `afield recover --on {name}`"
-        ))),
+        )),
     }
 }
 
@@ -205,27 +192,19 @@ fn discard(files: &[PathBuf], chosen: &[Saved], others: &[Saved]) -> Result<(), 
         .iter()
         .find_map(|file| user(chosen, file).zip(user(others, file)))
     {
-        return Err(Failure::internal(format!(
+        bail!(
             "the writes of jobs {job} and {other} are stored together: copy what you need, and discard all"
-        )));
+        );
     }
 
-    let is_needed = |file: &Path| {
-        others
-            .iter()
-            .flat_map(|saved| &saved.sources)
-            .any(|it| **it == *file)
-    };
-    for file in files
-        .iter()
-        .filter(|file| user(chosen, file).is_some() || !is_needed(file))
-    {
-        Store::discard(file).map_err(at(file))?;
+    let sources = || others.iter().flat_map(|saved| &saved.sources);
+    for file in files {
+        if user(chosen, file).is_some() || !sources().any(|it| **it == **file) {
+            Store::discard(file).map_err(at(file))?;
+        }
     }
-    output(&format!(
-        "discarded {}\n",
-        bytes(chosen.iter().map(Saved::bytes).sum())
-    ))
+    let size = bytes(chosen.iter().map(Saved::bytes).sum());
+    output(&format!("discarded {size}\n"))
 }
 
 fn label(saved: &Saved) -> String {
@@ -304,9 +283,9 @@ impl<'a> Report<'a> {
         };
         for (heading, files) in jobs(all) {
             check(output(&heading));
-            files
-                .iter()
-                .for_each(|saved| check(self.write_copy(saved, directory, settings)));
+            for saved in files {
+                check(self.write_copy(saved, directory, settings));
+            }
         }
         Ok(code)
     }
@@ -317,13 +296,8 @@ impl<'a> Report<'a> {
             return output(&(label(saved) + &self.remarks(saved, Some(caveat))));
         }
 
-        let (copy, caveat) = recover_copy::write(saved, directory, settings).map_err(|error| {
-            Failure::internal(format!(
-                "cannot copy {} to {}",
-                label(saved),
-                at(directory)(error)
-            ))
-        })?;
+        let (copy, caveat) = recover_copy::write(saved, directory, settings)
+            .map_err(|error| failure!("cannot copy {} to {}", label(saved), at(directory)(error)))?;
         let remarks = self.remarks(saved, caveat.map(|caveat| caveat.to_string()));
         output(&format!("{} -> {}{remarks}", label(saved), copy.display()))
     }

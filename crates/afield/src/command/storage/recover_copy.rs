@@ -19,8 +19,7 @@ use afield_undelivered::store::{Saved, Store};
 use afield_view::{Access, Guard, Rules};
 use rustix::fs::{AtFlags, unlinkat};
 
-use crate::config::Settings;
-use crate::config::absolute;
+use crate::config::{Settings, absolute};
 
 /// Leaves room for a number within `NAME_MAX`.
 const NAME_BYTES_MAX: usize = 240;
@@ -35,10 +34,8 @@ fn allows(grant: &[Rules], path: &Path) -> bool {
 /// Returns the grants for a copy in `folder`, if the node is restricted now or was at the fetch.
 fn grants(saved: &Saved, folder: &Path, settings: &Settings) -> io::Result<Option<Grants>> {
     // The node may have been removed since.
-    let places = settings
-        .target_among(&saved.node, &mut None)
-        .map(|target| target.places(&saved.node));
-    let current = places
+    let current = settings
+        .nodes_named(&saved.node)
         .iter()
         .flatten()
         .find_map(|node| settings.grant(&node.place));

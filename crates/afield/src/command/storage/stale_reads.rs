@@ -5,23 +5,21 @@ use afield_undelivered::snapshots::Snapshots;
 use afield_undelivered::stale_reads::StaleReads;
 
 use crate::config::Settings;
-use crate::failure::{Failure, about};
+use crate::failure::{Failure, at};
 use crate::output::output;
 
 /// Implements `afield recover --stale`, or `--dismiss` if it `dismisses`.
-pub fn run(settings: &Settings, dismisses: bool) -> Result<u8, Failure> {
+pub fn run(settings: &Settings, dismisses: bool) -> Result<(), Failure> {
     let list = StaleReads::new(&settings.store());
     let snapshots = Snapshots::new(&settings.store());
     if dismisses {
-        snapshots.dismiss().map_err(about(snapshots.path().display()))?;
-        return list.dismiss().map(|()| 0).map_err(about(list.path().display()));
+        snapshots.dismiss().map_err(at(snapshots.path()))?;
+        return list.dismiss().map_err(at(list.path()));
     }
 
     // In this order, a file is not missed while the agent moves it to the list.
-    let mut files = snapshots
-        .all_changed()
-        .map_err(about(snapshots.path().display()))?;
-    files.extend(list.files().map_err(about(list.path().display()))?);
+    let mut files = snapshots.all_changed().map_err(at(snapshots.path()))?;
+    files.extend(list.files().map_err(at(list.path()))?);
 
     let mut lines = Vec::new();
     for file in files {
@@ -32,5 +30,5 @@ pub fn run(settings: &Settings, dismisses: bool) -> Result<u8, Failure> {
         }
         lines.push(b'\n');
     }
-    output(&lines).map(|()| 0)
+    output(&lines)
 }

@@ -22,9 +22,8 @@ use afield_view::Guard;
 
 use crate::cli::ViewOptions;
 use crate::cli::nodes::NodeVolumes;
-use crate::config::Settings;
-use crate::config::absolute;
 use crate::config::node_directories::target_of;
+use crate::config::{Settings, absolute};
 use crate::failure::Failure;
 use crate::job::view;
 use crate::output::output;
@@ -173,10 +172,10 @@ fn report(selections: &[Selection], outcome: &Outcome) -> Result<(), Failure> {
     outcome.skipped.iter().for_each(print_notice);
     match outcome.skipped.len() {
         0 => Ok(()),
-        count => Err(Failure::internal(format!(
+        count => Err(failure!(
             "{} skipped, and unchanged at home",
             counted(count, "file was", "files were")
-        ))),
+        )),
     }
 }
 

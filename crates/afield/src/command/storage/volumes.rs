@@ -7,7 +7,7 @@ use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::client;
 use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
-use afield_proto::text::{bytes, json_document};
+use afield_proto::text::bytes;
 use afield_text::printable;
 use afield_view::volumes::{is_abandoned, is_orphaned, project_of};
 use serde_json::json;
@@ -19,7 +19,7 @@ use crate::config::{Settings, Target, hosts};
 use crate::contact::{self, Agent};
 use crate::failure::{Failure, error_text};
 use crate::json_path;
-use crate::output::{align, confirm, output};
+use crate::output::{align, confirm, json_array, output};
 
 /// A connected node.
 struct Node<'a> {
@@ -29,8 +29,7 @@ struct Node<'a> {
 
 impl<'a> Node<'a> {
     fn connect(settings: &Settings, node: &'a NamedNode) -> Result<Self, Failure> {
-        let failed =
-            |why| Failure::internal(format!("cannot reach the volumes of node {}: {why}", node.name));
+        let failed = |why| failure!("cannot reach the volumes of node {}: {why}", node.name);
         Agent::of(settings).reach(node, failed)?;
 
         let runtime = settings.runtime();
@@ -38,12 +37,7 @@ impl<'a> Node<'a> {
     }
 
     fn list(&self) -> Result<Vec<Volume>, Failure> {
-        let failed = |why| {
-            Failure::internal(format!(
-                "cannot list the volumes of node {}: {why}",
-                self.node.name
-            ))
-        };
+        let failed = |why| failure!("cannot list the volumes of node {}: {why}", self.node.name);
         let mut volumes = client::volumes(&self.runtime, self.node, VolumeRequest::List).map_err(failed)?;
         volumes.sort();
         Ok(volumes)
@@ -58,7 +52,7 @@ impl<'a> Node<'a> {
 
     fn adopt(&self, target: &Path, former: Option<&Path>) -> Result<(), Failure> {
         let what = format!("volume {} on node {}", shown(target.as_ref()), self.node.name);
-        let failed = |why: String| Failure::internal(format!("cannot adopt {what}: {why}"));
+        let failed = |why: String| failure!("cannot adopt {what}: {why}");
         let request = VolumeRequest::Adopt {
             target: target.into(),
             project: project_of(target).map_err(|error| failed(error_text(&error)))?,
@@ -72,11 +66,9 @@ impl<'a> Node<'a> {
     fn remove(&self, target: &OsStr) -> Result<(), Failure> {
         let what = format!("volume {} from node {}", shown(target), self.node.name);
         let removed = client::volumes(&self.runtime, self.node, VolumeRequest::Remove(target.into()))
-            .map_err(|why| Failure::internal(format!("cannot remove {what}: {why}")))?;
-        output(&format!(
-            "removed {what} ({})\n",
-            bytes(removed.first().map_or(0, |volume| volume.bytes))
-        ))
+            .map_err(|why| failure!("cannot remove {what}: {why}"))?;
+        let size = bytes(removed.first().map_or(0, |volume| volume.bytes));
+        output(&format!("removed {what} ({size})\n"))
     }
 
     /// Removes the volumes whose project is gone, if the user agrees.
@@ -109,8 +101,8 @@ impl<'a> Node<'a> {
                 .filter(|volume| is_abandoned(volume))
                 .try_for_each(|volume| self.remove(&volume.target)),
             Some(false) => output("nothing was deleted\n"),
-            None => Err(Failure::internal(
-                "nothing was deleted, because there is no terminal to ask on: check this list, and add --yes",
+            None => Err(failure!(
+                "nothing was deleted, because there is no terminal to ask on: check this list, and add --yes"
             )),
         }
     }
@@ -119,9 +111,9 @@ impl<'a> Node<'a> {
 pub fn volumes(choice: &NodeVolumes, settings: &Settings) -> Result<u8, Failure> {
     let is_range = hosts::is_range(&choice.name);
     if is_range && !choice.copy.is_empty() {
-        return Err(Failure::internal(
-            "--copy applies to one node, since the copies would replace each other: name it without a range",
-        ));
+        bail!(
+            "--copy applies to one node, since the copies would replace each other: name it without a range"
+        );
     }
 
     let mut objects = Vec::new();
@@ -137,7 +129,7 @@ pub fn volumes(choice: &NodeVolumes, settings: &Settings) -> Result<u8, Failure>
         })
     })?;
     if choice.json && (code == 0 || is_range) {
-        output(&json_document(serde_json::Value::from(objects)))?;
+        output(&json_array(objects))?;
     }
     Ok(code)
 }
@@ -149,16 +141,14 @@ fn of_node(
     settings: &Settings,
     list: impl FnOnce(&[Volume]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let node = match settings.target_among(name, &mut None)? {
+    let node = match settings.target_of(name)? {
         Target::Node(place) => NamedNode {
             place,
             name: name.to_owned(),
         },
         Target::Home => NamedNode::embedded(),
         Target::Any(..) => {
-            return Err(Failure::internal(format!(
-                "`{name}` is several nodes: name one, such as {name}.1"
-            )));
+            bail!("`{name}` is several nodes: name one, such as {name}.1");
         }
     };
     let node = Node::connect(settings, &node)?;
@@ -191,14 +181,12 @@ pub fn purge(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {
         return Ok(());
     }
 
-    match confirm(&format!(
-        "{}Delete these volumes from node {name}?",
-        table(&volumes)
-    ))? {
+    let question = format!("{}Delete these volumes from node {name}?", table(&volumes));
+    match confirm(&question)? {
         Some(true) => volumes.iter().try_for_each(|volume| node.remove(&volume.target)),
-        _ => Err(Failure::internal(format!(
+        _ => Err(failure!(
             "node {name} has volumes with your data: see `afield node volumes {name}`, and delete them with its --remove"
-        ))),
+        )),
     }
 }
 
@@ -219,18 +207,15 @@ fn object(node: &str, volume: &Volume) -> serde_json::Value {
 }
 
 fn table(volumes: &[Volume]) -> String {
-    let mut rows = vec![["SIZE", "VOLUME"].map(str::to_owned)];
-    for volume in volumes {
+    let row = |volume: &Volume| {
         let problem = volume
             .problem
             .as_deref()
             .or(is_abandoned(volume).then_some("its project has been removed or moved"))
             .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
             .map(|why| format!(" ({})", printable(why)));
-        rows.push([
-            bytes(volume.bytes),
-            shown(&volume.target) + &problem.unwrap_or_default(),
-        ]);
-    }
-    align(&rows, 0)
+        let path = shown(&volume.target) + &problem.unwrap_or_default();
+        [bytes(volume.bytes), path]
+    };
+    align(["SIZE", "VOLUME"], volumes.iter().map(row), 0)
 }

@@ -108,6 +108,8 @@ fn arguments_settings_and_the_project_make_one_plan() {
         ("--on big --fallback --contain", "a job with …--contain runs once, on one node: remove --fallback"),
         ("--on any --no-project --node-volume @/out", "…: each node has its own files, so name one node with `--on`"),
         ("--own /dev/null", "--own /dev/null: not a directory; …"),
+        ("--own=", "--own : cannot make an empty path absolute; …"),
+        ("--on home --own=", "on home"),
         ("--on big --no-project --own @/config.toml", "on big, own @/config.toml"),
         ("--on home --own @/lib --node-volume @/out", "on home, volume @/out, own @/lib"),
         ("--on big --fallback down --publish 80", "--publish and --home-port need --contain: without it, a job already shares localhost with this machine"),

@@ -99,15 +99,8 @@ fn draw_name(frame: &mut Frame<'_>, Meters { machine, .. }: &Meters, colour: Col
     frame.render_widget(Paragraph::new(lines), area);
 }
 
-fn draw_meters(
-    frame: &mut Frame<'_>,
-    Meters {
-        machine,
-        rates,
-        history,
-    }: &Meters,
-    cells: [Rect; 3],
-) {
+fn draw_meters(frame: &mut Frame<'_>, meters: &Meters, cells: [Rect; 3]) {
+    let (machine, rates, history) = (&meters.machine, meters.rates, &meters.history);
     if let Some(error) = &machine.error {
         let text = Paragraph::new(printable(&format!("{}: {error}", machine.state))).red();
         return frame.render_widget(text.wrap(Wrap { trim: true }), cells[0].union(cells[2]));
@@ -133,7 +126,7 @@ fn draw_meters(
             format!("{:>9}", format!("{}/{}", size(used), size(memory))),
             cells[1].width,
         ),
-        match *rates {
+        match rates {
             Some((sent, received)) => Line::from(vec![
                 "↑".fg(COLOURS[2]),
                 format!("{:>4}/s ", size(sent)).into(),

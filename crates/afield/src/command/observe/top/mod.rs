@@ -23,7 +23,7 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, Ke
 use rustix::process::{Signal, kill_current_process_group, kill_process};
 
 use super::explain;
-use crate::config::{Options, Settings, Target};
+use crate::config::{Options, Settings};
 use crate::contact::Agent;
 use crate::failure::{Failure, about, error_text};
 use model::{InputMode, Model};
@@ -37,11 +37,9 @@ const PERIOD: Duration = Duration::from_secs(1);
 const KEY_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Displays nodes and processes until the user quits.
-pub fn top(settings: &Settings) -> Result<u8, Failure> {
+pub fn top(settings: &Settings) -> Result<(), Failure> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(Failure::internal(
-            "`afield top` needs a terminal: `afield nodes` and `afield ps` print the same as lists",
-        ));
+        bail!("`afield top` needs a terminal: `afield nodes` and `afield ps` print the same as lists");
     }
     let places = settings.places(&[])?;
     let runtime = Agent::of(settings).start()?;
@@ -58,8 +56,7 @@ pub fn top(settings: &Settings) -> Result<u8, Failure> {
     let mut terminal = ratatui::try_init().map_err(about("terminal"))?;
     let shown = show(&mut terminal, &movers, &received);
     ratatui::restore();
-    shown.map_err(about("terminal"))?;
-    Ok(0)
+    shown.map_err(about("terminal"))
 }
 
 /// Runs the migrations requested in `afield top` on background threads, so that the display keeps updating.
@@ -76,9 +73,7 @@ impl Movers {
     fn begin(&self, pid: Pid, name: &str) -> String {
         // The user may have added the node meanwhile.
         let place = match Settings::load(&self.options).and_then(|settings| settings.target_of(name)) {
-            Ok(Target::Home) => None,
-            // If a launch command provides several instances, use the first.
-            Ok(Target::Node(place) | Target::Any(place, _)) => Some(place),
+            Ok(target) => target.first_place(),
             Err(error) => return error.to_string(),
         };
         let name = name.to_owned();
@@ -127,7 +122,7 @@ fn show(
         if let Ok(sample) = samples.try_recv() {
             match sample {
                 Ok(sample) => model.update(sample),
-                Err(error) => model.set_message(error),
+                Err(error) => model.message = error,
             }
             is_new = true;
         }
@@ -165,7 +160,7 @@ fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
     if is_control(key, 'c') {
         return false;
     }
-    model.set_message(String::new());
+    model.message.clear();
     match &mut model.input_mode {
         InputMode::Filter => match key.code {
             KeyCode::Enter => model.input_mode = InputMode::Nothing,
@@ -189,14 +184,13 @@ fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
                 && let Some(process) = pid.to_rustix()
                 && let Err(errno) = kill_process(process, signal)
             {
-                model.set_message(format!("process {pid}: {}", error_text(&errno.into())));
+                model.message = format!("process {pid}: {}", error_text(&errno.into()));
             }
         }
         InputMode::Target(pid, name) => match key.code {
             KeyCode::Enter => {
-                let text = movers.begin(*pid, name);
+                model.message = movers.begin(*pid, name);
                 model.input_mode = InputMode::Nothing;
-                model.set_message(text);
             }
             KeyCode::Esc => model.input_mode = InputMode::Nothing,
             KeyCode::Backspace => drop(name.pop()),
@@ -224,26 +218,22 @@ fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
             KeyCode::End => model.step(isize::MAX),
             KeyCode::Char('s') | KeyCode::F(6) => model.sort = model.sort.next(),
             KeyCode::Char('/') | KeyCode::F(3 | 4) => model.input_mode = InputMode::Filter,
-            KeyCode::Char('m') | KeyCode::F(7) => {
-                if let Some(pid) = model.selected {
-                    model.input_mode = InputMode::Target(pid, String::new());
-                }
-            }
-            KeyCode::Char('k') | KeyCode::F(9) => {
-                if let Some(pid) = model.selected {
-                    model.input_mode = InputMode::Signal(pid);
-                }
-            }
-            KeyCode::Char('e') | KeyCode::Enter => {
-                if let Some(pid) = model.selected {
-                    match explain::report(&movers.runtime, pid, false) {
-                        Ok(text) => model.input_mode = InputMode::Page("Explain", text, 0),
-                        Err(error) => model.set_message(error.to_string()),
-                    }
-                }
-            }
-            _ => {}
+            code => act_on_selection(model, &movers.runtime, code),
         },
     }
     true
+}
+
+/// Handles the keys that need a selected process.
+fn act_on_selection(model: &mut Model, runtime: &RuntimeDir, code: KeyCode) {
+    let Some(pid) = model.selected else { return };
+    match code {
+        KeyCode::Char('m') | KeyCode::F(7) => model.input_mode = InputMode::Target(pid, String::new()),
+        KeyCode::Char('k') | KeyCode::F(9) => model.input_mode = InputMode::Signal(pid),
+        KeyCode::Char('e') | KeyCode::Enter => match explain::report(runtime, pid, false) {
+            Ok(text) => model.input_mode = InputMode::Page("Explain", text, 0),
+            Err(error) => model.message = error.to_string(),
+        },
+        _ => {}
+    }
 }

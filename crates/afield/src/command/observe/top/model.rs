@@ -97,7 +97,7 @@ pub struct Model {
     /// The scroll position of the process table: the index of its first visible row.
     pub scroll: usize,
     pub input_mode: InputMode,
-    /// Status or error message shown in the footer.
+    /// Status or error message shown in the footer until the next key press.
     pub message: String,
 }
 
@@ -156,24 +156,15 @@ impl Model {
             let rows = self.rows.iter().filter(|row| row.process.machine == HOME);
             home.machine.own = rows.filter_map(|row| row.cpus).sum();
         }
-        for Meters {
-            machine,
-            rates,
-            history,
-        } in &mut self.machines
-        {
+        for meters in &mut self.machines {
+            let (machine, history) = (&mut meters.machine, &mut meters.history);
             // The figures are measured over slightly different intervals.
             machine.busy = machine.busy.min(machine.cpus.into());
             machine.own = machine.own.min(machine.busy);
-            let traffic = rates.map_or(0.0, |(sent, received)| sent + received);
+            let traffic = meters.rates.map_or(0.0, |(sent, received)| sent + received);
             history.push_front([machine.busy, machine.memory_used as f64, traffic]);
             history.truncate(HISTORY_MAX);
         }
-    }
-
-    /// Shows a message in the footer until the next key press.
-    pub fn set_message(&mut self, text: String) {
-        self.message = text;
     }
 
     /// Returns the number of processes, ignoring the filter.

@@ -17,6 +17,7 @@ use afield_proto::runtime::RuntimeDir;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::command::nodes::list::{relative_speed, state_of};
+use crate::command::observe::ps;
 use crate::output::since;
 
 /// Maximum time that one sample waits for the nodes to report their state.
@@ -131,8 +132,9 @@ impl Sampler {
             .into_iter()
             .map(|guest| Process {
                 pid: guest.pid,
-                transfer: crate::command::ps::labels(&guest),
-                members: crate::command::ps::member_lines(&guest, MEMBER_LINES_MAX),
+                transfer: ps::labels(&guest),
+                trips: Some(ps::trips(&guest)),
+                members: ps::member_lines(&guest, MEMBER_LINES_MAX),
                 parent: afield_supervisor::parent(guest.pid).unwrap_or(Pid::NONE),
                 machine: guest.node,
                 condition: match guest.state {
@@ -142,7 +144,6 @@ impl Sampler {
                 },
                 cpu: uses.get(&guest.pid).map(|used| Duration::from_nanos(used.cpu_ns)),
                 memory: uses.get(&guest.pid).map(|used| used.resident),
-                trips: Some(guest.trips.iter().map(|count| count.trips).sum()),
                 age: since(guest.started_ms),
                 command: guest.command,
             });
@@ -252,10 +253,8 @@ fn home_process(pid: Pid) -> Option<Process> {
         condition: stat.is_in("T").then_some("stop"),
         cpu: Some(time(field(14)? + field(15)?)),
         memory: Some(field(24)? * rustix::param::page_size() as u64),
-        trips: None,
-        transfer: String::new(),
-        members: Vec::new(),
         age: uptime.saturating_sub(time(field(22)?)),
         command,
+        ..Process::default()
     })
 }

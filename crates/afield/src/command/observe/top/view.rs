@@ -69,17 +69,14 @@ pub fn draw(frame: &mut Frame<'_>, model: &mut Model, capabilities: Capabilities
 
 fn heading(model: &Model) -> Line<'static> {
     let machines = model.machines.iter().map(|meters| &meters.machine);
+    let busy: f64 = machines.clone().map(|machine| machine.busy).sum();
+    let cpus: u64 = machines.map(|machine| u64::from(machine.cpus)).sum();
     let text = match model.machines.len() {
         0 => "connecting".to_owned(),
         count => format!(
-            "{}, {:.1} of {} busy, {}, {} queued",
+            "{}, {busy:.1} of {} busy, {}, {} queued",
             counted(count - 1, "node", "nodes"),
-            machines.clone().map(|machine| machine.busy).sum::<f64>(),
-            counted(
-                machines.map(|machine| u64::from(machine.cpus)).sum::<u64>(),
-                "CPU",
-                "CPUs"
-            ),
+            counted(cpus, "CPU", "CPUs"),
             counted(model.count(), "process", "processes"),
             model.queue.len(),
         ),
@@ -89,6 +86,12 @@ fn heading(model: &Model) -> Line<'static> {
 
 fn right(text: impl Into<Span<'static>>) -> Line<'static> {
     Line::from(text.into()).right_aligned()
+}
+
+/// Returns columns of these `widths`, and a last one that takes the rest.
+fn columns(widths: &[u16]) -> Vec<Constraint> {
+    let fixed = widths.iter().copied().map(Constraint::Length);
+    fixed.chain([Constraint::Fill(1)]).collect()
 }
 
 fn draw_processes(frame: &mut Frame<'_>, model: &mut Model, area: Rect) {
@@ -126,11 +129,7 @@ fn draw_processes(frame: &mut Frame<'_>, model: &mut Model, area: Rect) {
         8,
         widest(|row| clock(row.process.age).len()),
     ];
-    let widths = widths
-        .map(Constraint::Length)
-        .into_iter()
-        .chain([Constraint::Fill(1)]);
-    let table = Table::new(rows.iter().map(|row| process_row(model, row)), widths)
+    let table = Table::new(rows.iter().map(|row| process_row(model, row)), columns(&widths))
         .header(header.bold())
         .column_spacing(if area.width < 120 { 1 } else { 2 })
         .row_highlight_style(Style::new().cyan().not_dim().reversed())
@@ -208,10 +207,7 @@ fn draw_queue(frame: &mut Frame<'_>, model: &Model, area: Rect) {
             printable(&job.command).into(),
         ])
     });
-    let widths = [7, 8, 8]
-        .map(Constraint::Length)
-        .into_iter()
-        .chain([Constraint::Fill(1)]);
+    let widths = columns(&[7, 8, 8]);
     let header = TableRow::new([
         right("PID"),
         right("PRIORITY"),
