@@ -91,8 +91,6 @@ points! {
     SessionReconnect = "session-reconnect",
     /// A periodic check has listed the open files, and home has answered all requests for receipts.
     SessionSettled = "session-settled",
-    /// Home has learned that all jobs of a session are idle.
-    AgentIdleJobs = "agent-idle-jobs",
 }
 
 impl PausePoint {

@@ -146,12 +146,11 @@ shut_down() {
 }
 
 idle_at_shutdown() {
-    export AFIELD_TEST_PAUSE_POINTS=$top/points AFIELD_TEST_LONG_TIMERS=shutdown-reconnection,termination
+    export AFIELD_LOG=debug AFIELD_TEST_LONG_TIMERS=shutdown-reconnection,termination
     enter_project
-    afield pause-point hold agent-idle-jobs
     start_daemon
-    afield pause-point await agent-idle-jobs
-    afield pause-point release agent-idle-jobs
+    # The daemon has a new deputy by now.
+    await grep -q "idle jobs: $(afield ps | awk '/\[contained/ { print $1 }')\$" "$AFIELD_RUNTIME_DIR/agent.log"
 
     shut_down ssh
     equal "$(cat saved)" data

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use afield_home_sys::signals;
 use afield_link::undelivered::LISTED_MAX;
 use afield_linux::Pid;
-use afield_pause_points::PausePoint;
 use afield_proto::place::Place;
 use afield_sync::Mutex;
 
@@ -34,10 +33,11 @@ impl Outages {
 
     pub(crate) fn set_idle_jobs(&self, mut deputies: Vec<Pid>) {
         deputies.truncate(LISTED_MAX);
-        *self.survival.idle.lock() = deputies;
-        if !self.has_work() {
-            PausePoint::AgentIdleJobs.reach();
-        }
+        self.survival.idle.lock().clone_from(&deputies);
+        tracing::debug!(
+            "idle jobs: {}",
+            Vec::from_iter(deputies.iter().map(Pid::to_string)).join(" ")
+        );
     }
 
     fn has_work(&self) -> bool {
