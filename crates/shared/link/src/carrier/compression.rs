@@ -5,24 +5,65 @@
 //! peer's echo. The fastest recent sample is used, since scheduling delays can only make the link look
 //! slower.
 //!
-//! The timed frame is sent uncompressed so that it stays large. Otherwise scheduling delays would dominate
+//! On a fast link, the timed frame is sent uncompressed so that it stays large. Otherwise scheduling delays would dominate
 //! its timing, the link would look slow, and compression would never switch off.
+//!
+//! A frame that has to queue for the link anyway may spend some of that time on a higher [`Level`]. That takes at most one
+//! CPU, and only a small share of one unless a CPU is idle.
 //!
 //! Data of sockets, pipes and terminals is never compressed. It can mix secrets with text that an
 //! eavesdropper has chosen, and the compressed length would then reveal the secrets.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use afield_linux::machine::{Cpus, runnable_threads};
 use rustix::time::{ClockId, clock_gettime};
 use zstd::bulk::{Compressor, Decompressor};
+use zstd::zstd_safe::{CParameter, Strategy};
 
 use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Kind};
 use crate::resume::{Time, Traffic};
 
-/// The build leaves out the algorithms of higher levels; see `.cargo/config.toml`.
-const LEVEL: i32 = 1;
+/// How hard to compress.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Level {
+    number: i32,
+    /// zstd's own choice varies with a frame's size, and the build has only these; see `.cargo/config.toml`.
+    strategy: Strategy,
+    /// The CPU time that programs and libraries take, relative to [`FASTEST`].
+    cost: f64,
+}
+
+impl Level {
+    const fn new(number: i32, strategy: Strategy, cost: f64) -> Self {
+        Self {
+            number,
+            strategy,
+            cost,
+        }
+    }
+}
+
+const FASTEST: Level = Level::new(1, Strategy::ZSTD_fast, 1.0);
+
+/// The higher levels, best first.
+const LEVELS: [Level; 2] = [
+    Level::new(14, Strategy::ZSTD_btopt, 20.0),
+    Level::new(6, Strategy::ZSTD_lazy, 4.0),
+];
+
+/// The longest time that a higher level may take for a frame. It bounds zstd's memory too.
+const EFFORT_MAX: Duration = Duration::from_millis(25);
+
+/// The share of a CPU that a higher level may take although none is idle.
+const BUSY_SHARE: f64 = 0.2;
+
+/// The rate in bytes per second below which even a compressed frame takes long enough to be timed.
+const SLOW_RATE: f64 = 30e6;
+
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 
 /// Estimated ratio of compression plus decompression time to compression time alone. The sender can measure
@@ -46,7 +87,7 @@ const SAMPLES_MAX: usize = 64;
 const SAMPLES_EARLY: usize = 16;
 
 /// Limits bandwidth measurements to `1 / PROBED_PART` of the link's time and of its compressible traffic.
-/// Measurements are costly because each one sends a frame uncompressed.
+/// On a fast link, each one sends a frame uncompressed.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -75,6 +116,22 @@ pub(super) struct Policy {
     /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,
     backoff: usize,
+    /// What recent frames have taken, once there has been one.
+    recent: Option<PerByte>,
+}
+
+/// The cost of a byte of input.
+#[derive(Debug, Clone, Copy)]
+struct PerByte {
+    /// The CPU time at the [`FASTEST`] level.
+    seconds: f64,
+    compressed_bytes: f64,
+}
+
+/// Returns whether this process could keep another CPU busy without delaying others.
+pub(super) fn has_idle_cpu() -> bool {
+    static CPUS: LazyLock<u32> = LazyLock::new(|| Cpus::now().whole());
+    runnable_threads().is_some_and(|count| count <= *CPUS)
 }
 
 pub(super) fn is_eligible(kind: Kind, length: usize) -> bool {
@@ -86,10 +143,36 @@ pub(super) fn is_eligible(kind: Kind, length: usize) -> bool {
 }
 
 impl Policy {
+    /// Returns whether to compress a frame of `length` bytes. A link counts as slow until it has been measured.
     pub(super) fn should_compress(&mut self, now: Time, length: usize) -> bool {
         self.skip_bytes = self.skip_bytes.saturating_sub(length);
         self.unprobed_bytes = self.unprobed_bytes.saturating_add(length);
-        self.skip_bytes == 0 && !self.samples.is_empty() && !self.is_probe_due(now, length)
+        self.skip_bytes == 0 && (self.rate() < SLOW_RATE || !self.is_probe_due(now, length))
+    }
+
+    /// Chooses the level for a frame of `length` bytes. `round_trip` is that of the idle link.
+    pub(super) fn level(
+        &self,
+        length: usize,
+        (traffic, round_trip): (&Traffic, Duration),
+        has_idle_cpu: impl Fn() -> bool,
+    ) -> Level {
+        let rate = self.rate();
+        let Some(recent) = self.recent.filter(|_| rate > 0.0 && self.backoff == 0) else {
+            return FASTEST;
+        };
+
+        let backlog_bytes = traffic.unacknowledged_bytes + traffic.waiting_bytes;
+        let queued = (backlog_bytes as f64 / rate - round_trip.as_secs_f64()).max(0.0);
+        let transfer = length as f64 * recent.compressed_bytes / rate;
+        // A higher level saves about an eighth of the transfer.
+        let spare = (queued + transfer / 8.0).min(EFFORT_MAX.as_secs_f64());
+
+        let is_affordable = |level: &Level| {
+            let cost = length as f64 * recent.seconds * level.cost;
+            cost <= spare.min(transfer) && (cost <= BUSY_SHARE * transfer || has_idle_cpu())
+        };
+        LEVELS.into_iter().find(is_affordable).unwrap_or(FASTEST)
     }
 
     /// Returns the estimated rate of the link in bytes per second.
@@ -109,9 +192,19 @@ impl Policy {
             && self.previous.is_none_or(is_old)
     }
 
-    /// Records that compressing `length` bytes to `compressed` bytes took `cost` of CPU time.
-    pub(super) fn record(&mut self, length: usize, compressed: usize, cost: Duration) {
-        let pays = length.saturating_sub(compressed) as f64 > self.rate() * cost.as_secs_f64() * COST_FACTOR;
+    /// Records that compressing `length` bytes to `compressed` bytes at `level` took `cost` of CPU time.
+    pub(super) fn record(&mut self, level: Level, length: usize, compressed: usize, cost: Duration) {
+        let seconds = cost.as_secs_f64() / level.cost;
+        let blend = |old: Option<f64>, total: f64| {
+            let new = total / length as f64;
+            old.map_or(new, |old| old + (new - old) / 8.0)
+        };
+        self.recent = Some(PerByte {
+            seconds: blend(self.recent.map(|old| old.seconds), seconds),
+            compressed_bytes: blend(self.recent.map(|old| old.compressed_bytes), compressed as f64),
+        });
+
+        let pays = length.saturating_sub(compressed) as f64 > self.rate() * seconds * COST_FACTOR;
         self.backoff = if pays {
             0
         } else {
@@ -120,10 +213,16 @@ impl Policy {
         self.skip_bytes = length * self.backoff;
     }
 
-    /// Starts a bandwidth measurement, if one is due, using the frame that was just queued. The caller must
-    /// then send a `Probe` frame with the returned id; the peer's reply ends the measurement.
-    pub(super) fn start_probe(&mut self, now: Time, frame_bytes: usize, traffic: &Traffic) -> Option<u64> {
-        if !self.is_probe_due(now, frame_bytes) {
+    /// Starts a bandwidth measurement, if one is due, using the frame that was just queued. That had `length` bytes, and
+    /// takes `frame_bytes` on the link. The caller must then send a `Probe` frame with the returned id; the peer's reply
+    /// ends the measurement.
+    pub(super) fn start_probe(
+        &mut self,
+        now: Time,
+        (length, frame_bytes): (usize, usize),
+        traffic: &Traffic,
+    ) -> Option<u64> {
+        if !self.is_probe_due(now, length) || frame_bytes < length && self.rate() >= SLOW_RATE {
             return None;
         }
         self.unprobed_bytes = 0;
@@ -157,18 +256,26 @@ impl Policy {
 
 thread_local! {
     // A new context costs more than a small frame, partly for a `cpuid` that a hypervisor intercepts.
-    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(FASTEST.number).ok());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
 /// Compresses a frame into a [`Kind::Compressed`] payload, and returns it with the CPU time spent. The
 /// payload is `None` if compression saves no space.
-pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>, Duration) {
+pub(super) fn compress(level: Level, kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>, Duration) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let (began, plain) = (cpu_time(), parts.concat());
     let head = frame::encode_head(kind, id, plain.len()).ok();
+    let body = COMPRESSOR.with_borrow_mut(|context| {
+        let context = context.as_mut()?;
+        context
+            .set_parameter(CParameter::CompressionLevel(level.number))
+            .ok()?;
+        context.set_parameter(CParameter::Strategy(level.strategy)).ok()?;
+        context.compress(&plain).ok()
+    });
     let payload = head
-        .zip(COMPRESSOR.with_borrow_mut(|context| context.as_mut()?.compress(&plain).ok()))
+        .zip(body)
         .filter(|(_, body)| HEADER_BYTES + body.len() < plain.len())
         .map(|(head, body)| [&head[..], &body].concat());
     (payload, cpu_time().saturating_sub(began))
@@ -190,19 +297,26 @@ pub(super) fn decompress(payload: &[u8]) -> Result<Frame, FrameError> {
 mod tests {
     use super::*;
 
-    /// Sends 2,000 frames over a simulated link, and returns how many of them the sender chose to compress.
+    const NEAR: Duration = Duration::from_micros(200);
+    const FAR: Duration = Duration::from_millis(20);
+
+    /// Sends 2,000 frames over a simulated link, and returns how many of them the sender chose to compress, and its policy.
     /// In the simulation, compression runs at 400 MB/s and the first ten frames have 5 ms of extra latency.
-    fn attempts(rate: f64, round_trip: Duration, ratio: usize) -> usize {
+    fn simulate(rate: f64, round_trip: Duration, ratio: usize) -> (usize, Policy) {
         const LENGTH: usize = 256 << 10;
         let (mut policy, mut now, mut traffic) = (Policy::default(), Time::ZERO, Traffic::default());
         let send = |number: &u32| {
             let compresses = policy.should_compress(now, LENGTH);
             let bytes = if compresses { LENGTH / ratio } else { LENGTH };
             if compresses {
-                policy.record(LENGTH, bytes, Duration::from_secs_f64(LENGTH as f64 / 400e6));
-            } else {
-                policy.start_probe(now, bytes, &traffic);
+                policy.record(
+                    FASTEST,
+                    LENGTH,
+                    bytes,
+                    Duration::from_secs_f64(LENGTH as f64 / 400e6),
+                );
             }
+            policy.start_probe(now, (LENGTH, bytes), &traffic);
             if *number < 10 {
                 now += Duration::from_millis(5);
             }
@@ -211,17 +325,55 @@ mod tests {
             policy.finish_probe(now, policy.probe_id + 1, round_trip);
             compresses
         };
-        (0..2000).filter(send).count()
+        ((0..2000).filter(send).count(), policy)
     }
 
     #[test]
     fn only_compressible_data_on_slow_links_is_compressed() {
-        let (near, far) = (Duration::from_micros(200), Duration::from_millis(20));
-        assert!(attempts(12e6, far, 3) > 1850);
-        assert!(attempts(117e6, near, 3) > 1850);
-        assert!(attempts(1200e6, near, 7) < 200);
-        assert!(attempts(1200e6, near, 50) < 200);
-        assert!(attempts(12e6, far, 1) < 20);
+        let attempts = |rate, round_trip, ratio| simulate(rate, round_trip, ratio).0;
+        assert_eq!(attempts(12e6, FAR, 3), 2000);
+        assert!(attempts(117e6, NEAR, 3) > 1850);
+        assert!(attempts(1200e6, NEAR, 7) < 200);
+        assert!(attempts(1200e6, NEAR, 50) < 200);
+        assert!(attempts(12e6, FAR, 1) < 20);
+    }
+
+    #[test]
+    fn higher_levels_need_a_queue_and_spare_cpu_time() {
+        let level = |rate: f64, ratio, queued_seconds: f64, is_idle| {
+            let traffic = Traffic {
+                unacknowledged_bytes: (rate * (FAR.as_secs_f64() + queued_seconds)) as usize,
+                ..Traffic::default()
+            };
+            simulate(rate, FAR, ratio)
+                .1
+                .level(64 << 10, (&traffic, FAR), || is_idle)
+        };
+        let [best, middle] = LEVELS;
+
+        assert_eq!(level(2.5e6, 3, 0.03, true), best);
+        assert_eq!(level(2.5e6, 3, 0.03, false), middle);
+        assert_eq!(level(2.5e6, 3, 0.0, true), middle);
+        assert_eq!(level(2.5e6, 1, 0.03, true), FASTEST);
+        assert_eq!(level(12e6, 3, 0.03, true), middle);
+        assert_eq!(level(12e6, 3, 0.03, false), FASTEST);
+        assert_eq!(level(12e6, 3, 0.0, true), FASTEST);
+        assert_eq!(level(117e6, 3, 0.03, true), FASTEST);
+    }
+
+    /// zstd silently falls back to a weaker algorithm if the build lacks one.
+    #[test]
+    fn each_level_saves_more_than_the_one_below() {
+        let text = include_bytes!("../stream.rs");
+        let sizes = [LEVELS[0], LEVELS[1], FASTEST].map(|level| {
+            let payload = compress(level, Kind::File, 7, &[text]).0.unwrap();
+            assert_eq!(decompress(&payload).unwrap().payload, text);
+            payload.len()
+        });
+        assert!(
+            sizes.is_sorted_by(|better, worse| better * 100 < worse * 99),
+            "{sizes:?}"
+        );
     }
 
     #[test]
@@ -229,7 +381,9 @@ mod tests {
         let text: String = (0..2000)
             .map(|number| format!("movl ${number}, %eax\n"))
             .collect();
-        let payload = compress(Kind::File, 7, &[b"head", text.as_bytes()]).0.unwrap();
+        let payload = compress(FASTEST, Kind::File, 7, &[b"head", text.as_bytes()])
+            .0
+            .unwrap();
         let frame = decompress(&payload).unwrap();
         assert_eq!((frame.kind, frame.id), (Kind::File, 7));
         assert_eq!(frame.payload, format!("head{text}").as_bytes());

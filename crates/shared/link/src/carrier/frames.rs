@@ -60,7 +60,9 @@ impl Carrier {
             self.await_room();
         }
 
-        let compressed = self.compress(kind, id, parts);
+        let plain_length = parts.iter().map(|part| part.len()).sum();
+        let is_eligible = compression::is_eligible(kind, plain_length);
+        let compressed = is_eligible.then(|| self.compress(kind, id, parts)).flatten();
         let compressed = compressed.as_deref().map(|payload| [payload]);
         let (kind, parts) = compressed
             .as_ref()
@@ -98,8 +100,11 @@ impl Carrier {
             inner.core.send(Class::Fence, Kind::Invalidate, 0, &[&payload])?;
         }
         let traffic = inner.core.traffic();
-        if compression::is_eligible(kind, length)
-            && let Some(id) = inner.compression.start_probe(self.shared.now(), length, &traffic)
+        let lengths = (plain_length, length);
+        if is_eligible
+            && let Some(id) = inner
+                .compression
+                .start_probe(self.shared.now(), lengths, &traffic)
         {
             inner.core.send(class, Kind::Probe, id, &[])?;
         }
@@ -160,18 +165,21 @@ impl Carrier {
     /// Compresses a frame if that is likely to save time. No lock is held meanwhile.
     fn compress(&self, kind: Kind, id: u64, parts: &[&[u8]]) -> Option<Vec<u8>> {
         let length = parts.iter().map(|part| part.len()).sum();
-        if !compression::is_eligible(kind, length)
-            || !self
-                .shared
-                .lock()
-                .compression
-                .should_compress(self.shared.now(), length)
-        {
+        let mut inner = self.shared.lock();
+        if !inner.compression.should_compress(self.shared.now(), length) {
             return None;
         }
-        let (payload, cost) = compression::compress(kind, id, parts);
+        let (_, round_trip) = inner.core.round_trip().unwrap_or_default();
+        let link = (&inner.core.traffic(), round_trip);
+        let level = inner.compression.level(length, link, compression::has_idle_cpu);
+        drop(inner);
+
+        let (payload, cost) = compression::compress(level, kind, id, parts);
         let compressed = payload.as_ref().map_or(length, Vec::len);
-        self.shared.lock().compression.record(length, compressed, cost);
+        self.shared
+            .lock()
+            .compression
+            .record(level, length, compressed, cost);
         payload
     }
 
