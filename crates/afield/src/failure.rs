@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io;
 
+pub use afield_text::error_text;
+
 /// Exit code when afield itself fails.
 pub const EXIT_INTERNAL: u8 = 125;
 /// Exit code of a command that was found but cannot be executed.
@@ -62,13 +64,4 @@ own!(
 /// Returns a function that reports an I/O error as `SUBJECT: ERROR`.
 pub fn about(subject: impl Display) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::internal(format!("{subject}: {}", error_text(&error)))
-}
-
-/// Formats an I/O error without the `(os error N)` suffix.
-pub fn error_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    match text.rfind(" (os error") {
-        Some(end) => text[..end].to_owned(),
-        None => text,
-    }
 }

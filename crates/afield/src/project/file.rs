@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::worktree::Checkout;
+use super::Checkout;
 use crate::config::file::{self, Invalid};
 use crate::config::node_directories::target_of;
 use crate::config::ports::{self, Conflict, Port, Publish, PublishList};

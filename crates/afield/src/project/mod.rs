@@ -10,7 +10,6 @@ mod makefile;
 mod pattern_warnings;
 pub mod proposal;
 pub mod tracked;
-mod worktree;
 
+pub use afield_git::Checkout;
 pub use file::{Approval, Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored, path_of};
-pub use worktree::Checkout;

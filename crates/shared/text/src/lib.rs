@@ -14,6 +14,15 @@ pub fn printable(text: &str) -> String {
     text.replace(|letter: char| letter.is_control() || is_layout(letter), "?")
 }
 
+/// Formats an I/O error without the `(os error N)` suffix.
+pub fn error_text(error: &std::io::Error) -> String {
+    let text = error.to_string();
+    match text.rfind(" (os error") {
+        Some(end) => text[..end].to_owned(),
+        None => text,
+    }
+}
+
 /// Formats a count with the words that agree with it: `1 program`, `2 programs`.
 pub fn counted<N: Display + PartialEq + From<u8>>(count: N, one: &str, several: &str) -> String {
     format!("{count} {}", if count == N::from(1) { one } else { several })

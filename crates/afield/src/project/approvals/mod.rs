@@ -1,7 +1,7 @@
 //! The user's approvals of `afield.toml` files.
 //!
 //! An approval is for certain bytes at a path, as long as that path has the same [`owner`]. It also covers the same bytes at the
-//! same place in the other [checkouts](super::worktree) of a repository. The [entries](entry) are beside the configuration, where no
+//! same place in the other [checkouts](Checkout) of a repository. The [entries](entry) are beside the configuration, where no
 //! confined job can write.
 
 mod entry;
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use afield_link::secure::files::{self, FileError, OthersAccess};
 use afield_linux::xdg::Base;
 
-use super::worktree::Checkout;
+use super::Checkout;
 use super::{Approval, ProjectFile};
 use crate::config::Settings;
 use entry::Entry;

@@ -11,8 +11,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use afield_link::secure::files::FileError;
 
+use crate::project::Checkout;
 use crate::project::NAME;
-use crate::project::worktree::Checkout;
 
 /// The entries that make their directory the top of a checkout.
 const MARKERS: [&str; 3] = [".git", ".jj", ".hg"];

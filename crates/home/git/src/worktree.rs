@@ -54,16 +54,39 @@ impl Checkout {
 
     /// Returns the repository's other checkouts.
     pub fn others(&self) -> Vec<Self> {
-        // The directory exists only once there is a linked worktree.
-        let entries = self.repository.join("worktrees").read_dir().into_iter().flatten();
-        let linked = entries.flatten().filter_map(|entry| {
-            let marker = pointer(&entry.path().join("gitdir"), "")?;
-            Self::at(&marker.parent()?.canonicalize().ok()?)
-        });
-
+        let linked = self
+            .named_worktrees()
+            .filter_map(|root| Self::at(&root.canonicalize().ok()?));
         let all = self.main().into_iter().chain(linked);
         all.filter(|other| other.repository == self.repository && other != self)
             .collect()
+    }
+
+    /// Returns where the repository says that its checkouts are. They are not accessed, so they may be gone, or on a dead server.
+    pub fn named_roots(&self) -> impl Iterator<Item = PathBuf> {
+        let main = self
+            .repository
+            .parent()
+            .filter(|_| self.repository.ends_with(".git"));
+        // A relative name starts in the repository, whose path has no symbolic links.
+        let linked = self.named_worktrees().map(|named| {
+            named.iter().fold(PathBuf::new(), |mut root, name| {
+                match name == ".." {
+                    true => _ = root.pop(),
+                    false => root.push(name),
+                }
+                root
+            })
+        });
+        linked.chain(main.map(Path::to_owned))
+    }
+
+    fn named_worktrees(&self) -> impl Iterator<Item = PathBuf> {
+        // The directory exists only once there is a linked worktree.
+        let entries = self.repository.join("worktrees").read_dir().into_iter().flatten();
+        entries
+            .flatten()
+            .filter_map(|entry| Some(pointer(&entry.path().join("gitdir"), "")?.parent()?.to_owned()))
     }
 
     /// Returns the place in `other` that `path` has in this checkout.
@@ -107,6 +130,7 @@ mod tests {
 
         let at = |name| Checkout::at(&top.join(name));
         let (main, linked) = (at("main").unwrap(), at("w").unwrap());
+        assert!(linked.named_roots().eq([top.join("w"), top.join("main")]));
         assert_eq!(
             (main.others(), linked.others()),
             (vec![linked], vec![main.clone()])
