@@ -51,7 +51,7 @@ const FASTEST: Level = Level::new(1, Strategy::ZSTD_fast, 1.0);
 
 /// The higher levels, best first.
 const LEVELS: [Level; 2] = [
-    Level::new(14, Strategy::ZSTD_btopt, 20.0),
+    Level::new(14, Strategy::ZSTD_btopt, 25.0),
     Level::new(6, Strategy::ZSTD_lazy, 4.0),
 ];
 
@@ -60,6 +60,9 @@ const EFFORT_MAX: Duration = Duration::from_millis(25);
 
 /// The share of a CPU that a higher level may take although none is idle.
 const BUSY_SHARE: f64 = 0.2;
+
+/// The amount of input from which the cost of the next frame is estimated.
+const RECENT_BYTES: f64 = 1e6;
 
 /// The rate in bytes per second below which even a compressed frame takes long enough to be timed.
 const SLOW_RATE: f64 = 30e6;
@@ -85,6 +88,9 @@ const SAMPLES_MAX: usize = 64;
 /// Number of bandwidth measurements taken in quick succession on a new link. Later measurements are at least
 /// [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
+
+/// Number of measurements from which a low rate justifies a higher level. A busy CPU may have delayed the first few.
+const SAMPLES_TRUSTED: usize = 4;
 
 /// Limits bandwidth measurements to `1 / PROBED_PART` of the link's time and of its compressible traffic.
 /// On a fast link, each one sends a frame uncompressed.
@@ -116,16 +122,18 @@ pub(super) struct Policy {
     /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,
     backoff: usize,
-    /// What recent frames have taken, once there has been one.
-    recent: Option<PerByte>,
+    recent: Totals,
+    /// The size of the frames that other threads are compressing. They are about to join the queue.
+    unfinished_bytes: usize,
 }
 
-/// The cost of a byte of input.
-#[derive(Debug, Clone, Copy)]
-struct PerByte {
+/// Sums over the frames that have been compressed, in which about the last [`RECENT_BYTES`] count.
+#[derive(Debug, Default)]
+struct Totals {
+    bytes: f64,
+    compressed_bytes: f64,
     /// The CPU time at the [`FASTEST`] level.
     seconds: f64,
-    compressed_bytes: f64,
 }
 
 /// Returns whether this process could keep another CPU busy without delaying others.
@@ -150,26 +158,31 @@ impl Policy {
         self.skip_bytes == 0 && (self.rate() < SLOW_RATE || !self.is_probe_due(now, length))
     }
 
-    /// Chooses the level for a frame of `length` bytes. `round_trip` is that of the idle link.
-    pub(super) fn level(
-        &self,
+    /// Chooses the level for a frame of `length` bytes, whose result must be [recorded](Self::record). `round_trip` is that of
+    /// the idle link.
+    pub(super) fn begin(
+        &mut self,
         length: usize,
         (traffic, round_trip): (&Traffic, Duration),
         has_idle_cpu: impl Fn() -> bool,
     ) -> Level {
-        let rate = self.rate();
-        let Some(recent) = self.recent.filter(|_| rate > 0.0 && self.backoff == 0) else {
+        let unfinished_bytes = self.unfinished_bytes;
+        self.unfinished_bytes += length;
+        let (rate, recent) = (self.rate(), &self.recent);
+        if self.samples.len() < SAMPLES_TRUSTED || recent.bytes == 0.0 || self.backoff > 0 {
             return FASTEST;
-        };
+        }
 
+        let transfer_of = |bytes: usize| bytes as f64 * recent.compressed_bytes / recent.bytes / rate;
         let backlog_bytes = traffic.unacknowledged_bytes + traffic.waiting_bytes;
-        let queued = (backlog_bytes as f64 / rate - round_trip.as_secs_f64()).max(0.0);
-        let transfer = length as f64 * recent.compressed_bytes / rate;
-        // A higher level saves about an eighth of the transfer.
-        let spare = (queued + transfer / 8.0).min(EFFORT_MAX.as_secs_f64());
+        let queued =
+            (backlog_bytes as f64 / rate - round_trip.as_secs_f64()).max(0.0) + transfer_of(unfinished_bytes);
+        let transfer = transfer_of(length);
+        // A higher level saves about an eighth of the transfer, both for this frame and for one behind it.
+        let spare = (queued + transfer / 4.0).min(EFFORT_MAX.as_secs_f64());
 
         let is_affordable = |level: &Level| {
-            let cost = length as f64 * recent.seconds * level.cost;
+            let cost = length as f64 * recent.seconds / recent.bytes * level.cost;
             cost <= spare.min(transfer) && (cost <= BUSY_SHARE * transfer || has_idle_cpu())
         };
         LEVELS.into_iter().find(is_affordable).unwrap_or(FASTEST)
@@ -195,14 +208,13 @@ impl Policy {
     /// Records that compressing `length` bytes to `compressed` bytes at `level` took `cost` of CPU time.
     pub(super) fn record(&mut self, level: Level, length: usize, compressed: usize, cost: Duration) {
         let seconds = cost.as_secs_f64() / level.cost;
-        let blend = |old: Option<f64>, total: f64| {
-            let new = total / length as f64;
-            old.map_or(new, |old| old + (new - old) / 8.0)
+        let kept = RECENT_BYTES / (RECENT_BYTES + length as f64);
+        self.recent = Totals {
+            bytes: kept * self.recent.bytes + length as f64,
+            compressed_bytes: kept * self.recent.compressed_bytes + compressed as f64,
+            seconds: kept * self.recent.seconds + seconds,
         };
-        self.recent = Some(PerByte {
-            seconds: blend(self.recent.map(|old| old.seconds), seconds),
-            compressed_bytes: blend(self.recent.map(|old| old.compressed_bytes), compressed as f64),
-        });
+        self.unfinished_bytes -= length;
 
         let pays = length.saturating_sub(compressed) as f64 > self.rate() * seconds * COST_FACTOR;
         self.backoff = if pays {
@@ -309,6 +321,7 @@ mod tests {
             let compresses = policy.should_compress(now, LENGTH);
             let bytes = if compresses { LENGTH / ratio } else { LENGTH };
             if compresses {
+                policy.begin(LENGTH, (&traffic, round_trip), || false);
                 policy.record(
                     FASTEST,
                     LENGTH,
@@ -347,7 +360,7 @@ mod tests {
             };
             simulate(rate, FAR, ratio)
                 .1
-                .level(64 << 10, (&traffic, FAR), || is_idle)
+                .begin(64 << 10, (&traffic, FAR), || is_idle)
         };
         let [best, middle] = LEVELS;
 
@@ -359,6 +372,11 @@ mod tests {
         assert_eq!(level(12e6, 3, 0.03, false), FASTEST);
         assert_eq!(level(12e6, 3, 0.0, true), FASTEST);
         assert_eq!(level(117e6, 3, 0.03, true), FASTEST);
+
+        // The replies to a burst of requests are compressed at the same time.
+        let (_, mut policy) = simulate(2.5e6, FAR, 3);
+        let burst = [(); 2].map(|()| policy.begin(64 << 10, (&Traffic::default(), FAR), || true));
+        assert_eq!(burst, [middle, best]);
     }
 
     /// zstd silently falls back to a weaker algorithm if the build lacks one.

@@ -171,7 +171,7 @@ impl Carrier {
         }
         let (_, round_trip) = inner.core.round_trip().unwrap_or_default();
         let link = (&inner.core.traffic(), round_trip);
-        let level = inner.compression.level(length, link, compression::has_idle_cpu);
+        let level = inner.compression.begin(length, link, compression::has_idle_cpu);
         drop(inner);
 
         let (payload, cost) = compression::compress(level, kind, id, parts);
