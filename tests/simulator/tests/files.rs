@@ -25,7 +25,7 @@ const FAULT_SEEDS: [u64; 2] = [1270, 5258];
 /// other mounts, a link, or large directories.
 const UNCOVERED: &str = "limit-files no-terminal terminal-state own-proc retained-files fixed-entries no-flush dormant-files birth-times \
     idle-truncation small-copies coalescing prefetch-programs prefetch-working-directory prefetch-habits prefetch-lookups \
-    prefetch-edits prefetch-files prefetch-packages kernel-files keys";
+    prefetch-edits prefetch-worktrees prefetch-files prefetch-packages kernel-files keys";
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect(name))

@@ -112,6 +112,8 @@ shortcuts! {
     WorkingDirectory "prefetch-working-directory",
     /// Home sends a contained job the files that have changed since the previous one.
     Edits "prefetch-edits",
+    /// Home sends a new worktree the files that jobs have used in its siblings.
+    Worktrees "prefetch-worktrees",
     /// Home follows a symbolic link.
     Symlinks "prefetch-symlinks",
     /// Home sends the listing of a directory in which a guest looks a name up.
@@ -126,7 +128,7 @@ shortcuts! {
     Files "prefetch-files",
     /// Home sends the next directories of a walk through a tree.
     Walks "prefetch-walks",
-    /// Home sends the small files of a package.
+    /// Home sends the small files of a package, or the tracked ones of a small checkout.
     Packages "prefetch-packages",
     /// Home names the files that a job may link into its own trees without waiting. It counts those links.
     LinkSources "prefetch-link-sources",

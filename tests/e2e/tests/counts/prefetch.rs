@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, modes, require, write_files};
@@ -20,6 +21,9 @@ modes! {
     packages [remote]: |mode| run(mode, |arena| packages(arena, |_| {}));
     installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, give_to_root));
     packages_after_many_files [long_remote]: |mode| run(mode, |arena| packages(arena, fill_descriptor_cache));
+    package_metadata [remote]: |mode| run(mode, package_metadata);
+    tracked_sources [remote]: |mode| run(mode, tracked_sources);
+    new_worktree [remote]: |mode| run(mode, new_worktree);
     small_writes [remote]: |mode| run(mode, small_writes);
 }
 
@@ -200,25 +204,127 @@ fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
     let (_, explained) = count_misses(arena, &["sh", "use"]);
     assert_eq!(access_times(), before);
 
-    let paths = explained["paths"].as_array().expect("an array");
-    let trips = |prefix: &str| -> u64 {
-        let is_below = |line: &&Value| {
-            all.join(prefix)
-                .to_str()
-                .zip(line["path"].as_str())
-                .is_some_and(|(prefix, path)| path.starts_with(prefix))
-        };
-        paths
-            .iter()
-            .filter(is_below)
-            .filter_map(|line| line["trips"].as_u64())
-            .sum()
-    };
+    let (paths, trips) = (&explained["paths"], |prefix: &str| {
+        trips_below(&explained, &all.join(prefix))
+    });
     // At most one for each package, another for the first four, and one for each withheld file.
-    assert!(trips("p") <= 32 + 4 + 3, "{paths:#?}");
+    assert!(trips("p") <= 32 + 4 + 3, "{paths:#}");
     for withheld in ["p10/etc/.hidden.x", "p20/etc/private.x", "p30/etc/notes.y"] {
-        assert_eq!(trips(withheld), 1, "{withheld}: {paths:#?}");
+        assert_eq!(trips(withheld), 1, "{withheld}: {paths:#}");
     }
+}
+
+/// Reading the metadata of all packages brings the rest of that, rather than the packages' code.
+fn package_metadata(arena: &mut Arena) {
+    arena.shorten_timer("recent-changes");
+    arena.start_node();
+    arena.prepare(
+        "for p in all/p{10..59}; do mkdir -p $p $p.info; seq 6000 | tee $p/{1..4}.x > /dev/null; echo text > $p.info/about.x; done
+        chmod -R go+rX all; cat all/*/*.x > /dev/null",
+    );
+    std::thread::sleep(SOON_SETTLED);
+
+    let script = "for p in $(seq 50); do read -r text < all/p$((10 + p * 17 % 50)).info/about.x; done";
+    let (_, explained) = count_misses(arena, &["sh", "-ec", script]);
+    let trips = trips_below(&explained, &arena.work().join("all/p"));
+    assert!(trips <= 16, "{:#}", explained["paths"]);
+}
+
+/// Returns the number of waits for the paths whose text starts with `prefix`.
+fn trips_below(explained: &Value, prefix: &Path) -> u64 {
+    let prefix = prefix.to_str().expect("UTF-8");
+    let paths = explained["paths"].as_array().expect("an array").iter();
+    paths
+        .filter(|line| line["path"].as_str().is_some_and(|path| path.starts_with(prefix)))
+        .filter_map(|line| line["trips"].as_u64())
+        .sum()
+}
+
+/// Creates the repository `one` and its worktree `two`. Their script `use` reads tracked files in an order that no scan predicts,
+/// and then those of its arguments.
+const CHECKOUTS: &str = r#"
+mkdir one; cd one; git init -q; mkdir -p src/{a,b,c}/deep
+for f in src/main.x src/{a,b,c}/{,deep/}{1,2}.x src/a/private.x src/b/deep/.hidden.x src/b/unused.{x,y}; do echo $f > $f; done
+: > src/c/empty.x
+cat > use <<'END'
+set -e
+check() { read -r text < $1; [ $text = $1 ]; }
+check src/main.x
+for f in 2.x deep/2.x 1.x deep/1.x; do for d in b a c; do check src/$d/$f; done; done
+true < src/c/empty.x
+for f; do check $f; done
+END
+git add -A; git -c user.name=a -c user.email=a@example.invalid commit -qm a; git worktree add -q --detach ../two
+for top in ../one ../two; do echo src/c/deep/untracked.x > $top/src/c/deep/untracked.x; chmod -R go+rX $top; done
+chmod 600 src/a/private.x
+"#;
+
+fn prepare_checkouts(arena: &mut Arena) {
+    require(&["git"]);
+    arena.shorten_timer("recent-changes");
+    arena.start_node();
+    arena.prepare(CHECKOUTS);
+    std::thread::sleep(SOON_SETTLED);
+}
+
+/// Runs `use` in `checkout`. Checks that the job waits for each of `withheld`, and at most `others_max` times for other sources.
+#[track_caller]
+fn use_checkout(arena: &Arena, checkout: &str, shortcuts_off: &str, withheld: &[&str], others_max: u64) {
+    let top = arena.work().join(checkout);
+    let mut job = arena.guest(&[&["sh", "use"], withheld].concat(), Duration::from_secs(60));
+    job.arguments.splice(..0, ["env", "-C", checkout].map(Into::into));
+    job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
+    job.environment
+        .push(("AFIELD_FILES_SHORTCUTS_OFF".into(), shortcuts_off.into()));
+    let running = arena.start(&job);
+    let pid = running.pid().to_string();
+    running.wait().expect_exit(0);
+
+    let explained = arena.json(&["explain", "--json", &pid]);
+    let (paths, trips) = (&explained["paths"], |prefix: &str| {
+        trips_below(&explained, &top.join(prefix))
+    });
+    for file in withheld {
+        assert_eq!(trips(file), 1, "{file}: {paths:#}");
+    }
+    assert!(trips("src") - withheld.len() as u64 <= others_max, "{paths:#}");
+}
+
+/// The first source file of a small checkout brings the others, if they are tracked and not private.
+fn tracked_sources(arena: &mut Arena) {
+    prepare_checkouts(arena);
+    let access_time = || {
+        fs::metadata(arena.work().join("one/src/b/unused.x"))
+            .expect("just made")
+            .atime_nsec()
+    };
+    let before = access_time();
+
+    // Each is in another directory, since two misses in one would bring its other files.
+    let withheld = [
+        "src/c/deep/untracked.x",
+        "src/a/private.x",
+        "src/b/deep/.hidden.x",
+        "src/b/unused.y",
+    ];
+    use_checkout(arena, "one", "prefetch-files", &withheld, 3);
+    assert_eq!(access_time(), before);
+    arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
+}
+
+/// A new worktree gets the tracked files that a job has used in its sibling, and no others.
+fn new_worktree(arena: &mut Arena) {
+    const OFF: &str = "prefetch-packages,prefetch-files";
+    prepare_checkouts(arena);
+    use_checkout(arena, "one", OFF, &["src/c/deep/untracked.x"], u64::MAX);
+    use_checkout(
+        arena,
+        "two",
+        OFF,
+        &["src/c/deep/untracked.x", "src/b/unused.y"],
+        0,
+    );
+    arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
 }
 
 /// Prefetching does not break later runs of a program that once read a file at an offset beyond 4 GiB.

@@ -226,3 +226,19 @@ fn a_job_with_periodic_checkpoints_never_reaches_a_restricted_node() {
         fails 'with --checkpoint-every' afield --config other.toml run --on node --checkpoint-every 1h true"#,
     );
 }
+
+#[test]
+fn a_restricted_node_gets_no_tracked_sources_in_bulk() {
+    check(
+        &["git"],
+        r#"
+        export AFIELD_FILES_CACHE=true; umask 022; git init -q; mkdir d
+        for file in {a,d/b}.node{,2}; do echo text > $file; done; git add -A
+        read_both() {
+            afield run --on $1 sh -ec "read x < a.$1; read x < d/b.$1" & job=$!
+            wait $job; afield explain --json $job > explained
+        }
+        read_both node; grep -F /d/b.node\" explained
+        read_both node2; grep -F /a.node2\" explained; if grep -F /d/b.node2\" explained; then exit 1; fi"#,
+    );
+}

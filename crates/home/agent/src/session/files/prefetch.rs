@@ -12,6 +12,7 @@ use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::Spawn;
 
 use super::headers::requester_pid;
+use crate::files::checkout;
 use crate::files::program::ProgramTracker;
 use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
@@ -79,6 +80,9 @@ impl Prefetch {
         }
 
         let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
+        self.prefetcher
+            .prefetch_worktree(|| checkout::containing(directory), send)?;
+
         let path = directory.join(std::ffi::OsStr::from_bytes(&spawn.program));
         if let Ok(path) = std::fs::canonicalize(path) {
             let program = path.into_os_string().into_vec().into();

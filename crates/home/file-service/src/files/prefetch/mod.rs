@@ -24,6 +24,7 @@
 //!   files there that the node knows.
 //! * Opening a directory's files in order prefetches the next files and their contents.
 //! * Touching a package prefetches its small files.
+//! * Opening a source file in a small checkout prefetches the tracked ones like it. A new worktree gets what jobs have used in its siblings.
 //! * Walking a tree, by listing its directories or by looking up its files, prefetches the listings of the next directories.
 //! * Removing a part of an own tree does too, and lets the job hold them.
 //! * Linking files into an own tree lets the node defer links to the other files that it knows.
@@ -33,6 +34,7 @@
 //! Home sends prefetched replies before it answers the triggering request, so the node has them when the
 //! guest continues.
 
+mod checkouts;
 mod edits;
 mod lookups;
 mod order;
@@ -77,6 +79,7 @@ use super::decode::RequestCursor;
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
+pub use checkouts::Checkout;
 use round::Round;
 pub use traces::Program;
 use traces::{TraceEntry, TracedOperation, Traces};
@@ -193,6 +196,7 @@ pub struct Prefetcher {
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
     packages: Mutex<packages::Packages>,
+    checkouts: Mutex<checkouts::Checkouts>,
     edits: Mutex<edits::Edits, rank::FileTable>,
     removals: Mutex<removals::Removals>,
     store: Mutex<sources::Store>,
@@ -240,6 +244,7 @@ impl Prefetcher {
             listed: Mutex::default(),
             habit_misses: Default::default(),
             packages: Mutex::default(),
+            checkouts: Mutex::default(),
             edits: Mutex::default(),
             removals: Mutex::default(),
             store: Mutex::default(),

@@ -3,8 +3,10 @@
 //! A *collection* is a directory in several of whose subdirectories guests have read files, such as
 //! `node_modules` or `site-packages`. Its subdirectories are *packages*. A miss in a package sends the listings
 //! and files below the directory of the miss, nearest first. Once guests have touched a large enough share of a
-//! collection, its other packages follow. Outside packages, a directory's files are sent once guests have opened
+//! collection, its other packages of the same kind follow. Outside packages, a directory's files are sent once guests have opened
 //! such a share of them.
+//!
+//! Among the system's libraries, which are no secret, two subdirectories make a collection, and it is enough to search them.
 //!
 //! These are weaker guesses than those of the other predictors, so they are restricted:
 //!
@@ -33,18 +35,22 @@ use crate::files::open::Tenure;
 
 /// Maximum size of the replies and files sent for one miss. Compressed, source code of this size occupies a link
 /// of 100 Mbit/s for about 5 ms.
-const BYTES_MAX: usize = 256 << 10;
+pub(super) const BYTES_MAX: usize = 256 << 10;
 
 /// The part of [`BYTES_MAX`] after which no further directory is listed.
-const LISTING_BYTES_MAX: usize = 64 << 10;
+pub(super) const LISTING_BYTES_MAX: usize = 64 << 10;
 
 /// Limits on home's work for one miss: files sent, files examined, and directories visited.
-const FILES_MAX: usize = 128;
+pub(super) const FILES_MAX: usize = 128;
 const EXAMINED_MAX: usize = 1024;
 const DIRECTORIES_MAX: usize = 64;
 
 /// Number of subdirectories with opened files from which a directory is a collection.
 const PACKAGES_MIN: usize = 4;
+const SYSTEM_PACKAGES_MIN: usize = 2;
+
+/// The beginnings of the paths of the system's libraries. Other parts of `/usr`, such as `/usr/src`, may hold a user's projects.
+const SYSTEM_LIBRARIES: [&[u8]; 2] = [b"/usr/lib", b"/usr/local/lib"];
 
 /// Maximum number of levels between a collection and a file or directory that belongs to one of its packages.
 const LEVELS_MAX: usize = 3;
@@ -81,9 +87,9 @@ struct Extent {
 }
 
 /// A file that may be sent.
-struct Candidate {
+pub(super) struct Candidate {
     inode: u64,
-    bytes: usize,
+    pub(super) bytes: usize,
     reading: Reading,
 }
 
@@ -112,10 +118,21 @@ impl Packages {
         }
     }
 
-    /// Returns whether the first of `ancestors` is a package, or part of one.
-    fn is_in_package(&self, ancestors: &[u64]) -> bool {
-        let mut above = ancestors.iter().skip(1).filter_map(|id| self.directories.get(id));
-        above.any(|usage| usage.packages.len() >= PACKAGES_MIN)
+    /// Records a miss in the first of `ancestors`, and returns whether that is a package, or part of one.
+    fn enters_package(&mut self, ancestors: &[u64], is_system: bool) -> bool {
+        if is_system {
+            self.used(ancestors);
+        }
+
+        let least = if is_system {
+            SYSTEM_PACKAGES_MIN
+        } else {
+            PACKAGES_MIN
+        };
+        ancestors
+            .iter()
+            .skip(1)
+            .any(|above| self.count(Some(above)) >= least)
     }
 
     /// Returns how many subdirectories of `directory` guests have used.
@@ -138,6 +155,11 @@ fn extension(name: &CStr) -> &[u8] {
     let name = name.to_bytes();
     let dot = name.iter().rposition(|byte| *byte == b'.');
     &name[dot.unwrap_or(name.len())..]
+}
+
+/// Returns the extension of a package's name. Python keeps the metadata of each in a `.dist-info`, and reads all of those in a row.
+fn kind_of(package: &Inode) -> Option<Box<[u8]>> {
+    package.name().map(|name| extension(&name).into())
 }
 
 fn is_hidden(inode: &Inode) -> bool {
@@ -170,6 +192,7 @@ impl Prefetcher {
         // If the atime tells which files were read during the last day, those are the ones in use. The next
         // miss sends the others.
         let is_recent = |file: &Candidate| file.reading == Reading::Plain;
+        let kind = kind_of(&extent.directory);
         let mut candidates = self.explore(&mut round, program, extent.directory, extent.descends, send)?;
         if candidates.iter().any(is_recent) {
             candidates.retain(is_recent);
@@ -180,7 +203,8 @@ impl Prefetcher {
             .and_then(|id| self.files.tree.inodes.get(id).ok())
         {
             let mut others = self.visible_children(&collection);
-            others.retain(|other| other.is_directory() && !self.packages.lock().sent.contains(&other.id));
+            others.retain(|other| other.is_directory() && kind_of(other) == kind);
+            others.retain(|other| !self.packages.lock().sent.contains(&other.id));
             // One at a time, since a package that is listed but incomplete would not be visited again.
             for other in others.into_iter().take(DIRECTORIES_MAX) {
                 let bytes: usize = candidates.iter().map(|file| file.bytes).sum();
@@ -198,6 +222,17 @@ impl Prefetcher {
             }
         }
 
+        self.send_candidates(round, program, candidates, send)
+    }
+
+    /// Ends the round for one miss with as many of `candidates` as its limits allow.
+    pub(super) fn send_candidates<E>(
+        &self,
+        mut round: Round<'_>,
+        program: Option<&Program>,
+        candidates: Vec<Candidate>,
+        send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut bytes_left = BYTES_MAX.saturating_sub(round.bytes);
         for file in candidates.into_iter().take(FILES_MAX) {
             if file.bytes <= bytes_left && self.has_room(&round) && self.packages.lock().claim(file.inode) {
@@ -255,7 +290,7 @@ impl Prefetcher {
         children
     }
 
-    fn is_shared(&self, directory: &Arc<Inode>) -> bool {
+    pub(super) fn is_shared(&self, directory: &Arc<Inode>) -> bool {
         self.files
             .tree
             .stat(directory)
@@ -280,14 +315,18 @@ impl Prefetcher {
         let ancestors = std::iter::successors(Some(Arc::clone(&directory)), above);
         let ancestors: Vec<u64> = ancestors.take(1 + LEVELS_MAX).map(|inode| inode.id).collect();
         let file_name = missed.name().filter(|_| !missed.is_directory());
+        let is_system = self
+            .path_of(directory.id)
+            .is_some_and(|path| SYSTEM_LIBRARIES.iter().any(|top| path.starts_with(top)));
 
         let mut packages = self.packages.lock();
         if let Some(name) = &file_name {
             packages.opened(name, &ancestors);
         }
         // Layers read directories in their own ways, which may change the atime. Each shared file would be polled.
-        let descends =
-            packages.is_in_package(&ancestors) && inodes.chain.is_transparent() && !directory.is_shared();
+        let descends = packages.enters_package(&ancestors, is_system)
+            && inodes.chain.is_transparent()
+            && !directory.is_shared();
         if descends {
             // The opens in a package do not reach home.
             packages.used(&ancestors);
@@ -315,12 +354,12 @@ impl Prefetcher {
     }
 
     /// Returns whether the configured budget and home's descriptors allow another reply.
-    fn has_room(&self, round: &Round<'_>) -> bool {
+    pub(super) fn has_room(&self, round: &Round<'_>) -> bool {
         !round.is_exhausted() && self.files.open_files.has_capacity(Tenure::Prefetch)
     }
 
     /// Sends what a guest needs to search or list `directory`.
-    fn enter(&self, round: &mut Round<'_>, program: Option<&Program>, directory: u64) {
+    pub(super) fn enter(&self, round: &mut Round<'_>, program: Option<&Program>, directory: u64) {
         if !self.packages.lock().claim(directory) {
             return;
         }
@@ -335,7 +374,7 @@ impl Prefetcher {
         }
     }
 
-    fn candidate(&self, file: &Arc<Inode>) -> Option<Candidate> {
+    pub(super) fn candidate(&self, file: &Arc<Inode>) -> Option<Candidate> {
         let (name, packages) = (file.name()?, self.packages.lock());
         let is_wanted = packages.extensions.contains(extension(&name)) && !packages.sent.contains(&file.id);
         drop(packages);
@@ -345,6 +384,7 @@ impl Prefetcher {
 
         let stat = self.files.tree.stat(file).ok()?;
         let (reading, bytes_max) = match self.files.cache.is_atime_stable(&stat) {
+            _ if stat.stx_size == 0 => (Reading::Empty, 0),
             true => (Reading::Plain, BYTES_MAX / 2),
             false => (Reading::Quiet, INLINE_BYTES_MAX),
         };
@@ -368,11 +408,20 @@ mod tests {
         }
         // This file is too far below the collection.
         packages.opened(c"LICENSE", &[31, 30, 13, 2]);
-        assert!(!packages.is_in_package(&[14, 2]));
+        assert!(!packages.enters_package(&[14, 2], false));
 
         packages.opened(c"LICENSE", &[30, 13, 2]);
-        assert!(packages.is_in_package(&[14, 2]) && packages.is_in_package(&[40, 14, 2]));
-        assert!(!packages.is_in_package(&[2]));
+        assert!(packages.enters_package(&[14, 2], false) && packages.enters_package(&[40, 14, 2], false));
+        assert!(!packages.enters_package(&[2], false));
         assert_eq!(packages.extensions, [b".ts"[..].into(), b""[..].into()].into());
+    }
+
+    #[test]
+    fn searching_two_packages_is_enough_only_for_the_systems() {
+        for is_system in [false, true] {
+            let mut packages = Packages::default();
+            let found = [10, 10, 11].map(|package| packages.enters_package(&[package, 2], is_system));
+            assert_eq!(found, [false, false, is_system]);
+        }
     }
 }

@@ -50,6 +50,8 @@ pub(super) enum Reading {
     Plain,
     /// The whole file is sent with the reply, and its atime stays unchanged. Only for small files.
     Quiet,
+    /// The file is known to be empty, like many an `__init__.py`.
+    Empty,
 }
 
 /// One prefetch pass. It executes file requests that the node is expected to make, and collects the replies

@@ -138,7 +138,8 @@ impl Prefetcher {
                     Some(directory) => {
                         let count = self.window_after(directory, inode);
                         self.send_following(program, directory, (inode, count), &mut send)?;
-                        self.prefetch_package(program, inode, &mut send)
+                        self.prefetch_package(program, inode, &mut send)?;
+                        self.prefetch_tracked(program, inode, &mut send)
                     }
                     None => Ok(()),
                 }
@@ -370,7 +371,7 @@ impl Round<'_> {
     /// Opens a file before a guest asks for it. Sends the node the FUSE `OPEN` reply, and tells the node to
     /// fetch the file's data.
     ///
-    /// Returns the file's path and its size in chunks. Returns `None` if the file is empty, too large or
+    /// Returns the file's path and its size in chunks. Returns `None` if the file is unexpectedly empty, too large or
     /// cannot be opened.
     fn prefetch_file(&mut self, inode: u64, reading: Reading) -> Option<(Program, u32)> {
         let size = self
@@ -378,11 +379,12 @@ impl Round<'_> {
             .tree
             .descriptor(inode)
             .and_then(|descriptor| stat_descriptor(&*descriptor));
-        let Ok(size @ 1..=FILE_BYTES_MAX) = size.map(|stat| stat.stx_size) else {
+        let size = size.ok()?.stx_size;
+        if size > FILE_BYTES_MAX || (size == 0) != (reading == Reading::Empty) {
             return None;
-        };
+        }
         let handle = match reading {
-            Reading::Plain => self.open(inode, Opcode::Open, false)?,
+            Reading::Plain | Reading::Empty => self.open(inode, Opcode::Open, false)?,
             Reading::Quiet => self.open_quietly(inode)?,
         };
         let end = size.div_ceil(CHUNK_BYTES as u64) as u32;

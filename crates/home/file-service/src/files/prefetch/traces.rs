@@ -125,6 +125,12 @@ impl Traces {
             .collect()
     }
 
+    /// Returns all recorded file requests, each with its program.
+    pub fn entries(&self) -> impl Iterator<Item = (&Program, &TraceEntry)> {
+        let all = self.of.iter();
+        all.flat_map(|(program, trace)| trace.order.iter().map(move |entry| (program, &**entry)))
+    }
+
     /// Records a file request that `program` made, for prefetching in later runs. Duplicates are ignored.
     pub fn add(&mut self, program: &Program, ask: TraceEntry) {
         let bytes = ask.bytes();
