@@ -343,5 +343,8 @@ fn file_data_is_compressed_on_a_slow_link() {
         assert_eq!(home.read_frame(Some(Duration::from_secs(30))).unwrap().id, id);
         sent.push(home.status().traffic.bytes_out - before);
     }
-    assert!(sent[0] > 65_536 && sent[7] < 1000 && sent[8] > 65_536, "{sent:?}");
+    assert!(
+        sent[..8].iter().all(|bytes| *bytes < 1000) && sent[8] > 65_536,
+        "{sent:?}"
+    );
 }
