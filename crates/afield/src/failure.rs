@@ -15,6 +15,8 @@ macro_rules! bail {
     ($($format:tt)*) => { return Err(failure!($($format)*)) };
 }
 
+pub use afield_text::error_text;
+
 /// Exit code when afield itself fails.
 pub const EXIT_INTERNAL: u8 = 125;
 /// Exit code of a command that was found but cannot be executed.
@@ -84,13 +86,4 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
 /// Returns a function that reports an I/O error as `SUBJECT: ERROR`.
 pub fn about(subject: impl Display) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::internal(format!("{subject}: {}", error_text(&error)))
-}
-
-/// Formats an I/O error without the `(os error N)` suffix.
-pub fn error_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    match text.rfind(" (os error") {
-        Some(end) => text[..end].to_owned(),
-        None => text,
-    }
 }
