@@ -15,7 +15,7 @@ use afield_abi::fuse::{
     open_reply_flag,
 };
 use afield_link::contents::{self, ContentInfo, Contents, INLINE_BYTES_MAX};
-use afield_link::prefetch::{self, CHUNK_MAX, Item, PrefetchedRequest};
+use afield_link::prefetch::{self, CHUNK_MAX, Item, NAME_BYTES_MAX, PrefetchedRequest};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Errno;
 use rustix::fs::OFlags;
@@ -187,7 +187,8 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn look_up(&mut self, directory: u64, name: &[u8]) -> Option<u64> {
-        if self.files.names.starts.differs(directory) {
+        // NTFS and ZFS can have longer names than a node accepts in a prefetched reply.
+        if name.len() > NAME_BYTES_MAX || self.files.names.starts.differs(directory) {
             return None;
         }
         if self.files.tree.may_hang(name) {
