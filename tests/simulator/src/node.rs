@@ -225,6 +225,11 @@ impl Node {
     }
 
     pub fn lock(&self, thread: &Thread, file: Number) {
+        // A call that was answered before the session ended returns to a guest that is being killed.
+        if !self.state.borrow().is_connected {
+            return;
+        }
+
         self.state.borrow_mut().guests[thread.guest]
             .lock
             .get_or_insert((file, self.kernel.event.get()));
