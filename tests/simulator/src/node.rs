@@ -559,10 +559,12 @@ impl State {
                     if let Some(thread) = request.thread {
                         let guest = &mut self.guests[thread.guest];
                         guest.learned = guest.learned.max(sent_at);
-                        guest.is_stopped |= matches!(
-                            treatment,
-                            Treatment::Stop(_) | Treatment::Contested { stops: true, .. }
-                        );
+                        guest.is_stopped |= match treatment {
+                            Treatment::Stop(_) | Treatment::Contested { stops: true, .. } => true,
+                            // The tracer stops the thread to correct its result, and resumes none during an invalidation.
+                            Treatment::FileSystem { .. } => self.client.is_invalidating(),
+                            _ => false,
+                        };
                         if let Treatment::Contested { .. } = treatment {
                             thread.has_stale_rename.set(true);
                         }
