@@ -281,6 +281,8 @@ impl Plan {
                             | Shortcut::FreeSpace
                             | Shortcut::LockLeases
                             | Shortcut::DatedChanges
+                            | Shortcut::Mounts
+                            | Shortcut::Worktrees
                     ) && random.u8(..10) < share_off
                 })
                 .collect(),
