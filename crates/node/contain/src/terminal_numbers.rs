@@ -6,7 +6,7 @@
 //!
 //! No number is safe for ever. Home's can be any up to `kernel.pty.max`, which also limits the terminals of all containers on the node
 //! together. A second mount would give terminals other names, but `ttyname` would then contradict `ptsname`, which tmux relies on.
-//! The number of a job's own terminal is also free from the end of its first process until any job of the container starts or ends.
+//! The number of a job's own terminal is also free from its last close until any job of the container starts or ends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -49,13 +49,15 @@ pub(crate) struct Reserved {
 }
 
 impl Reserved {
-    /// Holds a job's numbers in the devpts at `directory`, apart from that of its own terminal.
-    pub fn add(&mut self, directory: &Path, home: HomeNumbers) {
-        if home.distant <= RESERVED_MAX {
+    /// Holds the numbers for a new job in the devpts at `directory`. Returns the master for its own terminal, if that number was free.
+    pub fn add_job(&mut self, directory: &Path, home: Option<HomeNumbers>) -> Option<OwnedFd> {
+        if let Some(home) = home.filter(|home| home.distant <= RESERVED_MAX) {
             self.end = self.end.max(home.distant);
         }
+
+        // A terminal can outlast its job, so the end of that job may have found its number in use.
         self.refill(directory);
-        home.own.and_then(|own| self.masters.remove(&own));
+        self.masters.remove(&home?.own?)
     }
 
     /// Holds the numbers that have become free.

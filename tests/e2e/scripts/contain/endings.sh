@@ -51,8 +51,6 @@ stop_from_inside() {
 }
 
 stop_after_a_rename() {
-    # Without birth times, a directory has no identity.
-    [ "$(stat -c %W .)" != 0 ] || return 0
     local top=$PWD
     for name in moved other; do
         mkdir $name
@@ -139,14 +137,16 @@ terminal_names() {
     local agent=$!
     await test -S S.gpg-agent
 
+    # The occupant comes first, since a job with a terminal makes the container reserve the number.
     cat > user <<'END'
 tty
-"$@" sh -c 'tty; ./terminal ask S.gpg-agent; ./terminal show ./terminal ask S.gpg-agent'
 "$@" ./terminal occupy "$(tty)" < /dev/null > /dev/null 2>&1
 "$@" sh -c 'tty; ./terminal ask S.gpg-agent'
+afield stop > /dev/null 2>&1
+"$@" sh -c 'tty; ./terminal ask S.gpg-agent; ./terminal show ./terminal ask S.gpg-agent'
 END
     ./terminal show sh -e user afield run --quiet --on "$node" > screen
-    read -r real own asked inner substitute translated <<< "$(xargs < screen)"
+    read -r real substitute translated own asked inner <<< "$(xargs < screen)"
     equal "$own $asked $translated" "$real $real $real"
     [[ $inner = /* && ! -e $inner && $substitute = /dev/pts/* && ! -e $substitute ]]
     kill "$agent"
@@ -163,12 +163,25 @@ END
     read -r real own pane shared shared_pane <<< "$(xargs < screen)"
     equal "$own $shared" "$real $real"
 
-    # The number of a job's terminal is not left free after its end.
-    ./terminal show afield run --quiet --on "$node" true
-    later=$(run python3 -Sc 'import os; print(os.ttyname(os.openpty()[1]))' < /dev/null)
-    for name in "$pane" "$shared_pane" "$later"; do
-        test "${name##*/}" -gt $((${real##*/} + 50))
-    done
+    is_distant() { test "${1##*/}" -gt $((${real##*/} + 50)); }
+    is_distant "$pane"
+    is_distant "$shared_pane"
+
+    # A job's terminal outlasts it, since another job has that open. Its number is not left free afterwards.
+    cat > holder <<'END'
+until [ -s name ]; do sleep 0.02; done
+read -r init terminal < name
+exec 3< "$terminal"
+touch held
+while [ -e "/proc/$init" ]; do sleep 0.02; done
+exec 3<&-
+touch released
+exec sleep 1000
+END
+    start sh holder < /dev/null
+    ./terminal show afield run --quiet --on "$node" sh -c 'echo $PPID $(tty) > name; until [ -e held ]; do sleep 0.02; done'
+    await test -e released
+    is_distant "$(run python3 -Sc 'import os; print(os.ttyname(os.openpty()[1]))' < /dev/null)"
     stop
 }
 

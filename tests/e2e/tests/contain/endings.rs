@@ -90,7 +90,12 @@ fn a_node_without_contact_postpones_no_kill_on_another() {
 modes! {
     stop_terminates_every_process: |mode| scenario(mode, "stop_reaches_every_process");
     stop_works_inside_a_container: |mode| scenario(mode, "stop_from_inside");
-    stop_finds_a_renamed_project: |mode| scenario(mode, "stop_after_a_rename");
+    stop_finds_a_renamed_project: |mode| {
+        if std::env::temp_dir().metadata().unwrap().created().is_err() {
+            afield_runner::skip("the temporary directory has no birth times, by which a renamed project is found");
+        }
+        scenario(mode, "stop_after_a_rename");
+    };
     daemons_end_before_a_stopped_agent: |mode| scenario(mode, "a_forced_stop");
     daemons_end_before_the_agent_at_a_shutdown: |mode| scenario(mode, "a_shutdown");
     a_closed_terminal_ends_the_foreground_job: |mode| scenario(mode, "a_closed_terminal");

@@ -79,6 +79,8 @@ pub(crate) struct Welcome {
     pub number: u64,
     /// A message for the user of the first job.
     pub notice: Option<String>,
+    /// Whether the descriptors include [`Entry::master`].
+    has_master: bool,
 }
 
 /// Detached copies of the container's mounts.
@@ -94,6 +96,8 @@ pub(crate) struct Entry {
     /// Those for the network, IPC and the host name.
     namespaces: [OwnedFd; 3],
     pub mounts: SharedMounts,
+    /// That of an unused terminal with the number of home's.
+    pub master: Option<OwnedFd>,
     pub welcome: Welcome,
     pub ticket: Ticket,
 }
@@ -122,6 +126,7 @@ impl Entry {
                 terminals: next()?,
                 temporary: next()?,
             },
+            master: welcome.has_master.then(next).transpose()?,
             welcome,
             ticket: Ticket(ticket),
         })
@@ -135,8 +140,10 @@ impl Entry {
             &mounts.terminals,
             &mounts.temporary,
         ];
-        let files = self.namespaces.iter().chain(others).map(AsRawFd::as_raw_fd);
-        files.chain([self.ticket.0.as_fd().as_raw_fd()])
+        let files = self.namespaces.iter().chain(others).chain(&self.master);
+        files
+            .map(AsRawFd::as_raw_fd)
+            .chain([self.ticket.0.as_fd().as_raw_fd()])
     }
 
     /// Runs `fork` so that its child gets a pid in the container.

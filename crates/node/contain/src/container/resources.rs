@@ -62,6 +62,7 @@ impl Resources {
                 is_lasting: cache.is_some(),
                 number: random(),
                 notice,
+                has_master: false,
             },
             cache,
             terminals: Reserved::default(),
@@ -70,9 +71,6 @@ impl Resources {
 
     /// Returns what the next job gets. `home` is set if it is to have a terminal.
     pub fn offer(&mut self, home: Option<HomeNumbers>) -> Result<(Welcome, Vec<OwnedFd>), SpawnError> {
-        home.into_iter()
-            .for_each(|home| self.terminals.add(TERMINALS.as_ref(), home));
-
         let mut descriptors = Vec::new();
         for name in NAMESPACES {
             let namespace = File::open(format!("/proc/self/ns/{name}"));
@@ -87,12 +85,17 @@ impl Resources {
             descriptors.push(copy_of(path).step("copying the container's mounts")?);
         }
 
+        // If the master were closed instead, the start or end of another job could reserve its number again.
+        let master = self.terminals.add_job(TERMINALS.as_ref(), home);
+        self.welcome.has_master = master.is_some();
+        descriptors.extend(master);
+
         let welcome = self.welcome.clone();
         self.welcome.notice = None;
         Ok((welcome, descriptors))
     }
 
-    /// Call when a job has ended, and with it its terminal.
+    /// Call when a job has ended, since its terminal has usually ended with it.
     pub fn reserve_terminals(&mut self) {
         self.terminals.refill(TERMINALS.as_ref());
     }

@@ -208,7 +208,7 @@ impl MainLoop {
         settings: &Settings,
         session: Channel<FromInit, ToInit>,
         relay: &Arc<Channel<ToRelay, FromRelay>>,
-        entry: Option<Entry>,
+        mut entry: Option<Entry>,
         program: &dyn Program,
     ) -> Result<Self, SpawnError> {
         rustix::thread::set_name(c"afield-init").step("naming init")?;
@@ -223,6 +223,7 @@ impl MainLoop {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
 
         let (mounts, hidden) = Mounts::create(settings, entry.as_ref())?;
+        let reserved_master = entry.as_mut().and_then(|entry| entry.master.take());
         let (ticket, notice) = entry.map(|entry| (entry.ticket, entry.welcome.notice)).unzip();
         let mut notices = Vec::from_iter(notice.flatten());
         let ssh_agent = settings.containment.ssh_agent.as_deref().and_then(|path| {
@@ -234,7 +235,7 @@ impl MainLoop {
             .containment
             .relayed_terminal
             .as_ref()
-            .map(terminal::create)
+            .map(|settings| terminal::create(settings, reserved_master))
             .transpose();
         let terminal = terminal.step("creating the job's terminal")?;
         let (master, slave) = terminal.as_ref().map(|(master, slave)| (master, slave)).unzip();
@@ -244,7 +245,7 @@ impl MainLoop {
 
         let mut reserved = Reserved::default();
         if let (Some(home), None) = (&settings.containment.relayed_terminal, &ticket) {
-            reserved.add(terminal::TERMINALS.as_ref(), HomeNumbers::of(home));
+            reserved.add_job(terminal::TERMINALS.as_ref(), Some(HomeNumbers::of(home)));
         }
 
         let notifications = services::bind_notifications(settings).step("creating NOTIFY_SOCKET")?;

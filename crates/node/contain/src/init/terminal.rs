@@ -14,7 +14,8 @@ use std::time::Duration;
 use afield_guests::contained::{HOME_TERMINAL, NODE_TERMINAL, TERMINAL_CHOICE};
 use afield_link::contain::TerminalSettings;
 use afield_linux::Errno;
-use rustix::pty::{self, OpenptFlags};
+use rustix::fs::{Mode, OFlags};
+use rustix::pty;
 use rustix::termios::{self, Winsize};
 
 use super::mounts::{HIDDEN, attach, copy_of, if_present};
@@ -34,13 +35,13 @@ const NUMBERS_MAX: usize = 1024;
 const TURN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the master and the slave of a new controlling terminal.
-pub(super) fn create(settings: &TerminalSettings) -> io::Result<(OwnedFd, OwnedFd)> {
-    let master = open_master(settings)?;
+pub(super) fn create(settings: &TerminalSettings, master: Option<OwnedFd>) -> io::Result<(OwnedFd, OwnedFd)> {
+    let master = master.map_or_else(|| open_master(settings), Ok)?;
     pty::unlockpt(&master)?;
-    let slave = pty::ioctl_tiocgptpeer(
-        &master,
-        OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC,
-    )?;
+
+    // `TIOCGPTPEER` would use the master's mount, which may be in the namespace of the container's init.
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let slave = rustix::fs::open(pty::ptsname(&master, Vec::new())?, flags, Mode::empty())?;
 
     let [ws_row, ws_col, ws_xpixel, ws_ypixel] = settings.size;
     termios::tcsetwinsize(
