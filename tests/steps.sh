@@ -17,9 +17,23 @@ step() {
     passed=$((passed + good)) skipped=$((skipped + ignored))
     if ((status != 0)); then
         failed=$((failed + (bad ? bad : 1)))
-        failures+=("FAILED: $*$(awk '/^test .* \.\.\. FAILED|^error: test failed/ { printf "\n    %s", $0 }' "$log")")
+        failures+=("FAILED: $*$(excerpts "$log")")
     fi
     rm "$log"
+}
+
+# excerpts LOG: prints each failed test with the start and the end of its output. Of a long log, often only the summary is retained.
+excerpts() {
+    awk 'function flush(i) {
+            for (i = 1; i <= count; i++)
+                if (i <= 8 || i > count - 16) printf "\n    %.200s", lines[i]
+                else if (i == 9) printf "\n        ..."
+            count = within = 0
+        }
+        within && /^    / { if (!/^ +([0-9]+: |stack backtrace:|note: |$)/) lines[++count] = $0; next }
+        { flush() }
+        /^test .* \.\.\. FAILED|^error: test failed/ { printf "\n    %s", $0; within = 1 }
+        END { flush() }' "$1"
 }
 
 # Prints the failures and the totals. Fails also if no test has run.
