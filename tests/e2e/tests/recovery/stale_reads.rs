@@ -102,6 +102,21 @@ fn a_contained_job_is_warned() {
     arena.expect_clean();
 }
 
+/// The stopped agent notices the renames only after the job has read, and the new file is older than the outage.
+#[test]
+fn a_late_event_hides_no_replaced_directory() {
+    let mut arena = arena();
+    // A more recent time could be that of the change, on a coarse file system.
+    arena.prepare("sleep 2");
+
+    let before = "kill -STOP $agent; mv d former; mv next d";
+    // The pauses exceed the error of the clocks, and the delay from which a change counts as late.
+    let after = "sleep 0.2; kill -CONT $agent; sleep 1";
+    read_during_outage(&mut arena, "--stay", before, after);
+    assert_eq!(listed(&arena), ["d/moved"]);
+    arena.expect_clean();
+}
+
 /// The stopped agent loses the events of the edits, and notices that only after the job has read.
 #[test]
 fn an_overflow_hides_no_edit() {

@@ -133,11 +133,11 @@ impl Missed {
         let changed_ms = if status_ms >= noticed_ms.min(contact_ms).saturating_sub(GRANULARITY_MS) {
             // An agent that was stopped has noticed the change late.
             noticed_ms.min(status_ms)
+        } else if InodeIdentity::of(&status) != known.identity {
+            // A directory was renamed. The file does not say when, and the event may be late or lost.
+            contact_ms
         } else if !renamed.is_empty() {
             noticed_ms
-        } else if InodeIdentity::of(&status) != known.identity {
-            // A directory was renamed, and the event is lost.
-            contact_ms
         } else {
             return None;
         };
