@@ -75,6 +75,8 @@ points! {
     AgentExit = "agent-exit",
     /// The deputy has its guest's status, and has yet to exit.
     DeputyExit = "deputy-exit",
+    /// A request to stop the agent has found only guests that are exiting, and waits for them.
+    AgentStop = "agent-stop",
 
     /// The processes of a move are stopped, and the rest of their memory has yet to be copied.
     AgentMoveCopy = "agent-move-copy",
@@ -89,6 +91,8 @@ points! {
     AgentReconnect = "agent-reconnect",
     /// The new connection has reached the session, which has yet to answer.
     SessionReconnect = "session-reconnect",
+    /// Home has noticed an outage, and has yet to bring its snapshot of the node's cached files up to date.
+    AgentSnapshot = "agent-snapshot",
     /// A periodic check has listed the open files, and home has answered all requests for receipts.
     SessionSettled = "session-settled",
 }

@@ -152,14 +152,21 @@ fn changes(mode: Mode) {
 
 /// `afield agent stop` succeeds right after a job ends, even if one of the job's processes is still exiting.
 fn stops(mode: Mode) {
-    let mut arena = Arena::with_node(mode);
-    for _ in 0..rounds(4, 20) {
-        arena
-            .run(&arena.afield_script("sleep 0 & (sleep 0; sleep 0); exit 4"))
-            .expect_exit(4);
-        arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
-        assert!(arena.agent().is_none());
-    }
+    let mut arena = Arena::with_pause_points(mode);
+    arena.start_node();
+
+    let exit = arena.hold("deputy-exit");
+    let job = arena.start(&arena.afield_script("exit 4"));
+    arena.until_held(&exit);
+    let wait = arena.hold("agent-stop");
+    let stop = arena.start(&arena.afield(&["agent", "stop"]));
+    arena.until_held(&wait);
+
+    arena.release(exit);
+    job.wait().expect_exit(4);
+    arena.release(wait);
+    stop.wait().expect_exit(0);
+    assert!(arena.agent().is_none());
     arena.expect_clean();
 }
 

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, check_with, modes, script};
+use afield_e2e::{Arena, Case, Ended, Mode, Pair, Process, Session, check_with, modes, script, until};
 
 const CUTS: &[&str] = &["cut"];
 const DAMAGED: &[&str] = &["damage"];
@@ -168,10 +168,10 @@ fn grace_over(mode: Mode) {
     );
     assert!(began.elapsed() >= Duration::from_secs(3));
     let node = arena.node_pid();
-    let left = arena.watch().until_none(Duration::from_secs(5), |process| {
-        process.is_guest() || process.is_init() || Some(process.parent) == node
+    let is_left = |process: &Process| process.is_guest() || process.is_init() || Some(process.parent) == node;
+    until("an empty node", || {
+        (!arena.watch().all().iter().any(is_left)).then_some(())
     });
-    assert!(left.is_empty(), "left on the node: {left:?}");
     arena.expect_clean();
 }
 

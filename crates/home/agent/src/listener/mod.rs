@@ -22,6 +22,7 @@ use afield_hub::CoordinationUsage;
 use afield_jobs::{Freezer, JobQueue};
 use afield_link::wire;
 use afield_linux::Pid;
+use afield_pause_points::PausePoint;
 use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
 use afield_proto::place::Place;
@@ -420,6 +421,7 @@ impl Listener {
             if Instant::now() >= deadline {
                 return all;
             }
+            PausePoint::AgentStop.reach();
             std::thread::sleep(Duration::from_millis(1));
         }
     }
