@@ -129,7 +129,12 @@ impl Snapshots {
     /// Stores a snapshot so that it outlasts a power failure.
     pub fn save(&self, path: &Path, snapshot: &Snapshot) -> io::Result<()> {
         make_directory(&self.0)?;
-        atomic_file::replace(path, &snapshot.encode(), Options::PRIVATE.synced())?;
+        atomic_file::replace(path, &snapshot.encode(), Options::PRIVATE)?;
+
+        // A sync can take seconds. A rename after it would bring back a snapshot that has been reported and discarded meanwhile.
+        if let Some(file) = existing(File::open(path))? {
+            file.sync_all()?;
+        }
         sync_directory(&self.0)
     }
 

@@ -1,18 +1,18 @@
 //! The warning about edits during an outage survives the end of the job, the session and the agent.
 
-use afield_e2e::{Arena, Running, script, until, variants};
+use afield_e2e::{Arena, Mode, Running, script, until, variants};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::outage::{kill_agent, patient_node, until_named};
+use crate::common::outage::{kill_agent, prepare, until_named};
 
 /// Starts a job with a volume, which has the files in its cache. Returns it with its guest.
 fn start(options: &[&str]) -> (Arena, Running, Pid) {
-    let arena = patient_node();
-    let home = arena.fingerprint(arena.afield(&[]));
-    arena.admit(&format!("priority=normal,volumes=yes {home}\n"));
+    let arena = prepare(Arena::with_pause_points(Mode::TCP), ",volumes=yes");
     arena.write("reads.py", script!("stale_reads/reads.py"));
-    arena
-        .prepare("mkdir d next; echo new > next/moved; echo old | tee early late same unread unseen d/moved");
+    // Beside the others, `unseen` could be prefetched.
+    arena.prepare(
+        "mkdir apart d next; echo new > next/moved; echo old | tee early late same unread apart/unseen d/moved",
+    );
 
     let mut job = arena.afield_script("cat unread; exec python3 reads.py same early late d/moved");
     let options = options.iter().chain(&["--node-volume=build"]);
@@ -20,9 +20,16 @@ fn start(options: &[&str]) -> (Arena, Running, Pid) {
     let job = arena.start(&job);
     let guest = until_named(&arena, "reads ready");
 
-    let find = format!("grep -rqsF d/moved {} && echo found || true", snapshots(&arena));
-    until("the snapshot", || (!arena.output(&find).is_empty()).then_some(()));
+    until_in_snapshot(&arena, "d/moved");
     (arena, job, guest)
+}
+
+fn until_in_snapshot(arena: &Arena, text: &str) {
+    let grep = format!(
+        r#"grep -rqsF --include='*.files' -e "{text}" {}"#,
+        snapshots(arena)
+    );
+    arena.output(&format!("is_stored() {{ {grep}; }}; await is_stored"));
 }
 
 /// Returns a shell word for the directory of snapshots.
@@ -67,6 +74,13 @@ fn stop_agent(arena: &Arena) {
         .expect_exit(0);
 }
 
+/// Holds a thread of the agent at `point` until the agent exits. `step` leads there.
+fn hold_for_good(arena: &Arena, point: &'static str, step: impl FnOnce()) {
+    let hold = arena.hold(point);
+    step();
+    arena.until_held(&hold);
+}
+
 variants! {
     edits_are_named {
         after_ctrl_c_and_a_stop_of_the_agent: ends_during_outage(&["--contain"], |arena, job| {
@@ -75,8 +89,17 @@ variants! {
         });
         after_ctrl_c_and_a_job_that_gives_the_session_up: ends_during_outage(&[], |arena, job| {
             interrupt(job);
+            // An update that came after the next job's warning would repeat it. A dash marks a file as changed.
+            until_in_snapshot(arena, "- $PWD/early");
+
             let next = arena.afield(&["run", "--on=node", "--node-volume=build", "true"]);
-            arena.run(&next).expect_exit(125);
+            // The session still reconnects to have its guest killed, and the node would then report at any moment.
+            hold_for_good(arena, "agent-reconnect", || arena.run(&next).expect_exit(125));
+        });
+        before_the_snapshot_is_updated: ends_during_outage(&[], |arena, job| {
+            hold_for_good(arena, "agent-reconnect", || {
+                hold_for_good(arena, "agent-snapshot", || interrupt(job));
+            });
         });
         after_a_restart_before_the_outage_is_noticed: ends_during_outage(&["--contain"], |arena, job| {
             kill_agent(arena, job, true);
@@ -90,7 +113,7 @@ fn ends_during_outage(options: &[&str], end: fn(&Arena, &Running)) {
     arena.stop_relay();
     arena.prepare("echo new > draft; mv draft early");
     end(&arena, &job);
-    arena.prepare("echo new | tee late unseen; mv d former; mv next d");
+    arena.prepare("echo new | tee late apart/unseen; mv d former; mv next d");
     read_and_exit(&arena, guest);
 
     let stale = ["d/moved", "early", "late"];

@@ -17,6 +17,7 @@ use afield_file_service::files::FileService;
 use afield_file_service::files::stale_reads::{CachedFiles, changed_since};
 use afield_home_sys::thread::spawn;
 use afield_link::carrier::Status;
+use afield_pause_points::PausePoint;
 use afield_proto::text::strip_os_error_codes;
 use afield_sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use afield_undelivered::now_ms;
@@ -45,7 +46,7 @@ const PAUSE_RATIO: u32 = 50;
 enum Wanted {
     #[default]
     Absent,
-    /// Kept up to date, and locked so that it counts only after the agent's death.
+    /// Kept up to date, and locked so that it counts only from an outage or the agent's death.
     Current,
     /// As of an outage, before which the node was last heard at this time.
     Final { contact_ms: u64 },
@@ -198,7 +199,6 @@ impl Writer {
     }
 
     fn run(&self, orders: &Receiver<Wanted>) {
-        // The lock stays until the snapshot has been replaced or removed.
         let mut lock = None;
         let mut next = orders.recv().ok();
         while let Some(mut wanted) = next {
@@ -211,10 +211,16 @@ impl Writer {
                     next = self.follow(orders, &mut lock);
                     continue;
                 }
-                Wanted::Final { contact_ms } => self.save_final(contact_ms),
-                Wanted::Absent => self.log(self.snapshots.discard(&self.path)),
+                Wanted::Final { contact_ms } => {
+                    // The update can take long. A job that starts meanwhile gets its warning from the previous snapshot.
+                    lock = None;
+                    self.save_final(contact_ms);
+                }
+                Wanted::Absent => {
+                    self.log(self.snapshots.discard(&self.path));
+                    lock = None;
+                }
             }
-            lock = None;
             next = orders.recv().ok();
         }
     }
@@ -240,6 +246,7 @@ impl Writer {
     }
 
     fn save_final(&self, contact_ms: u64) {
+        PausePoint::AgentSnapshot.reach();
         let snapshot = self.take(&CachedFiles::of(&self.files), contact_ms);
         if let Err(error) = self.snapshots.save(&self.path, &snapshot)
             && let Some(outages) = self.outages.upgrade()
