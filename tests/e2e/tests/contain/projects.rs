@@ -36,6 +36,7 @@ modes! {
         scenario(mode, "ssh_agent");
     };
     a_job_joins_although_the_network_is_down [remote];
+    the_last_job_frees_tmpdir_before_it_ends [remote];
     other_groups_get_another_container [root]: |mode| scenario(mode, "other_groups");
     each_job_has_its_own_ports [remote]: |mode| scenario(mode, "ports");
     a_stopped_job_carries_no_datagrams_of_others [remote]: |mode| scenario(mode, "datagrams");
@@ -84,6 +85,27 @@ fn a_restricted_node_does_not_reach_the_ssh_agent() {
         fails 'No such file' afield run --on node ssh-add -L
         kill $!; wait; rm -r $place"#;
     crate::common::restricted::check(&["ssh-agent"], script);
+}
+
+/// The next container would otherwise get another `TMPDIR` if this one's init were slow.
+fn the_last_job_frees_tmpdir_before_it_ends(mode: Mode) {
+    let mut arena = Arena::with_node(mode);
+    arena.output("echo 'contain = \"project\"' > afield.toml; afield init --approve");
+    let waits = "echo ready; until [ -e go ]; do sleep 0.02; done; echo done";
+    let mut job = arena.start(&arena.afield(&["run", "--on", "node", "sh", "-c", waits]));
+    job.until_output("ready");
+
+    let mut all = arena.watch().all().into_iter();
+    let init = all.find(|it| it.comm == "afield-project").unwrap();
+    init.stop();
+    arena.write("go", "");
+    job.until_output("done");
+    arena.output("afield run --on node --no-project --contain true");
+    assert!(job.is_alive());
+
+    init.resume();
+    job.wait().expect_exit(0);
+    arena.expect_clean();
 }
 
 fn a_job_joins_although_the_network_is_down(mode: Mode) {

@@ -64,12 +64,7 @@ fn serve(tickets: Tickets, mut resources: Result<Resources, SpawnError>) -> io::
         }
 
         for job in &mut jobs {
-            if job
-                .poll()?
-                .is_some_and(|message| matches!(message, FromJob::Vacated))
-            {
-                resources.iter_mut().for_each(Resources::release);
-            }
+            job.poll(|| resources.iter_mut().for_each(Resources::release))?;
         }
 
         // An init may have been killed before its members.

@@ -51,8 +51,8 @@ impl Job {
         self.is_ending && self.init.is_none()
     }
 
-    /// Takes the next step without blocking. Returns a message that concerns the whole container.
-    pub fn poll(&mut self) -> io::Result<Option<FromJob>> {
+    /// Takes the next step without blocking. Calls `release` if the job has vacated the container.
+    pub fn poll(&mut self, release: impl FnOnce()) -> io::Result<()> {
         if !self.is_ending && is_readable(&self.ticket, Duration::ZERO)? {
             match self.ticket.receive_with() {
                 Ok((FromJob::Joined(pid), received)) => {
@@ -62,7 +62,7 @@ impl Job {
                         kill(pid.as_raw(), libc::SIGKILL)?;
                     }
                 }
-                Ok((message, _)) => return Ok(Some(message)),
+                Ok((FromJob::Vacated, _confirmation)) => release(),
                 Err(_) => self.is_ending = true,
             }
         }
@@ -74,7 +74,7 @@ impl Job {
             Some((pid, _)) if self.is_ending => kill_tree(*pid)?,
             _ => {}
         }
-        Ok(None)
+        Ok(())
     }
 }
 

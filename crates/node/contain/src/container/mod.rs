@@ -66,7 +66,7 @@ enum ToJob {
 enum FromJob {
     /// It has the pid of the job's init, and carries a pidfd for that.
     Joined(Pid),
-    /// The job is the container's last, and has no members left.
+    /// The job is the container's last, and has no members left. The descriptor that this carries is closed once `TMPDIR` is free.
     Vacated,
 }
 
@@ -167,7 +167,9 @@ impl Entry {
 impl Ticket {
     /// Lets the next container have `TMPDIR`, although this one's last job may still be sending data.
     pub fn vacate(&self) -> io::Result<()> {
-        self.0.send(&FromJob::Vacated)
+        let (done, theirs) = Channel::<(), ()>::pair()?;
+        self.0.send_with(&FromJob::Vacated, theirs)?;
+        done.await_close()
     }
 
     /// Has the job's members killed, and then its init.
