@@ -1,11 +1,11 @@
 # shellcheck shell=bash disable=SC2016,SC2154
 # How the processes of a container end, and which terminals they get. Each function is a test, and may use the helpers of projects.sh.
 
-# `sh server NAME` saves when it gets a signal, with another program and not at once.
+# `sh server NAME` saves when it gets a signal, with another program and not at once. A new child of sh would lose a trapped signal.
 cat > server <<'END'
+sleep 1000 &
 trap 'echo TERM >> $1.signals; ending=1' TERM
 trap 'echo HUP >> $1.signals; ending=1' HUP
-sleep 1000 &
 echo $$ > $1.pid; mv $1.pid $1.up
 until [ "$ending" ]; do wait $! || sleep 0.02; done
 sleep 0.1 && cp $1.signals $1.saved
@@ -48,6 +48,45 @@ stop_from_inside() {
     await is_idle
     have_saved apart left
     wait "$job"
+}
+
+stop_after_the_exit() {
+    afield pause-point hold relay-end
+    start sh -c 'exit 3'
+    afield pause-point await relay-end
+
+    # Within a container, the command does not wait. Its signal has the time of another job to arrive.
+    run --no-project --contain env -u AFIELD_TEST_PAUSE_POINTS afield stop "$job"
+    run --no-project --contain true
+    afield pause-point release relay-end
+    ends_with 3 "$job"
+}
+
+# during_a_handover STATUS ARGUMENT...: this command of afield can reach the daemon only through its new deputy.
+during_a_handover() {
+    afield pause-point hold deputy-start
+    start sh -c 'setsid sh server daemon > /dev/null 2>&1 & exec sleep 1000'
+    afield pause-point await deputy-start
+    are_up daemon
+
+    # The kernel merges the second SIGTERM with the pending one. SIGCONT follows it.
+    kill "$job"
+    afield "${@:2}" &
+    local command=$!
+    is_continued() { ((16#$(sed -n 's/^ShdPnd:.//p' "/proc/$job/status") >> ($(kill -l CONT) - 1) & 1)); }
+    await is_continued
+
+    afield pause-point hold init-finish
+    afield pause-point release deputy-start
+    afield pause-point await init-finish
+    # The agent checks for new deputies at shorter intervals.
+    sleep 0.1
+    afield pause-point release init-finish
+
+    await test -s daemon.saved
+    wait "$command"
+    have_saved daemon
+    ends_with "$1" "$job"
 }
 
 stop_after_a_rename() {

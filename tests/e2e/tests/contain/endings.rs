@@ -2,10 +2,18 @@
 
 use afield_e2e::{Arena, Mode, Running, modes, require, script};
 
-/// Runs a function of `endings.sh`.
+/// No process needs `SIGKILL`, however slow it is, and one that has missed its `SIGTERM` fails the test.
+const TIMERS: &str = "termination,stop-wait";
+
 fn scenario(mode: Mode, function: &str) {
+    scenario_in(Arena::new(mode), function);
+}
+
+/// Runs a function of `endings.sh`.
+fn scenario_in(mut arena: Arena, function: &str) {
     require(&["python3"]);
-    let mut arena = Arena::with_node(mode);
+    arena.lengthen_timers(TIMERS);
+    arena.start_node();
     arena.write("terminals.py", script!("contain/terminals.py"));
 
     let node = arena.node_pid().map_or("embedded", |_| "node");
@@ -25,6 +33,7 @@ fn scenario(mode: Mode, function: &str) {
 fn server_without_contact(timer: &'static str) -> (Arena, Running) {
     let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("120");
+    arena.lengthen_timers(TIMERS);
     arena.shorten_timer(timer);
     arena.start_node();
     arena.output("echo 'contain = \"project\"' > afield.toml; afield init --approve");
@@ -80,10 +89,10 @@ fn a_node_without_contact_postpones_no_kill_on_another() {
     stubborn.wait().expect_signal(libc::SIGKILL);
     assert!(server.is_alive());
 
-    // On a busy machine, the short time may be too short for the server, and `stop` may have given up.
+    // On a busy machine, the short time may be too short for the server.
     arena.set_network_up(true);
     server.wait();
-    stop.wait();
+    stop.wait().expect_exit(0);
     arena.expect_clean();
 }
 
@@ -93,6 +102,11 @@ modes! {
     stop_finds_a_renamed_project: |mode| scenario(mode, "stop_after_a_rename");
     daemons_end_before_a_stopped_agent: |mode| scenario(mode, "a_forced_stop");
     daemons_end_before_the_agent_at_a_shutdown: |mode| scenario(mode, "a_shutdown");
+    stop_keeps_the_status_of_an_ending_job: |mode| scenario_in(Arena::with_pause_points(mode), "stop_after_the_exit");
+    stop_reaches_daemons_that_change_their_deputy: |mode| scenario_in(Arena::with_pause_points(mode), "during_a_handover 143 stop");
+    a_shutdown_reaches_daemons_that_change_their_deputy: |mode| {
+        scenario_in(Arena::with_pause_points(mode), "during_a_handover 125 agent stop --force");
+    };
     a_closed_terminal_ends_the_foreground_job: |mode| scenario(mode, "a_closed_terminal");
     a_project_keeps_its_host_name: |mode| scenario(mode, "host_names");
     each_session_has_its_own_controlling_terminal: |mode| scenario(mode, "controlling_terminals");

@@ -63,7 +63,8 @@ impl Listener {
             let mut is_pending = false;
             for session in sessions.all() {
                 let is_away = session.outages.contact().is_unreachable();
-                for deputy in session.guests.all_deputies() {
+                let deputies = session.guests.all_deputies().into_iter();
+                for deputy in deputies.filter(|it| !is_early_heir(&session, it)) {
                     let ending = endings.get_mut(&deputy.job);
                     is_pending |= ending.is_some_and(|ending| ending.advance(&deputy, is_away));
                 }
@@ -103,8 +104,7 @@ impl JobEnding {
         }
         if is_away {
             self.began = Instant::now();
-        }
-        if !self.is_overdue && self.began.elapsed() >= TERMINATION_TIME.get() {
+        } else if !self.is_overdue && self.began.elapsed() >= TERMINATION_TIME.get() {
             (self.began, self.is_overdue) = (Instant::now(), true);
             self.signalled.clear();
         }
@@ -118,6 +118,19 @@ impl JobEnding {
         }
         !self.is_overdue || self.began.elapsed() < TERMINATION_TIME_MAX
     }
+}
+
+/// Returns whether a deputy stands for the processes that have outlasted the first one of a contained job.
+fn is_heir(session: &Session, deputy: &DeputyEntry) -> bool {
+    session.export.view().resources.is_contained && deputy.pid != deputy.job
+}
+
+/// The node drops an heir's signals until it has passed the job on. It reports the first deputy's end only after that.
+fn is_early_heir(session: &Session, deputy: &DeputyEntry) -> bool {
+    let precedes = |first: Arc<DeputyEntry>| {
+        Arc::ptr_eq(&first.job_record, &deputy.job_record) && !first.phase().is_ending()
+    };
+    is_heir(session, deputy) && session.guests.deputy(deputy.job).is_some_and(precedes)
 }
 
 /// Uses a thread, since the node may not answer.
@@ -185,12 +198,15 @@ impl Shutdown {
         }
 
         for (session, deputy) in &deputies {
-            if !self.awaited.contains(&deputy.pid) && self.end(session, deputy) {
+            if !self.awaited.contains(&deputy.pid)
+                && !is_early_heir(session, deputy)
+                && self.end(session, deputy)
+            {
                 self.awaited.insert(deputy.pid);
             }
         }
         self.connected.elapsed() < TERMINATION_TIME.get()
-            && deputies.iter().any(|(_, it)| self.awaited.contains(&it.pid))
+            && (deputies.iter()).any(|(session, it)| self.awaited.contains(&it.pid) || is_heir(session, it))
     }
 
     /// Returns whether a session is connected, or may still reconnect in time.

@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 
 use afield_guests::sys::signals::bit;
 use afield_link::contain::TERMINATION_TIME_MAX;
-use afield_linux::Pid;
 use afield_linux::proc::{Stat, Status};
+use afield_linux::{Pid, Timer};
 
 use super::members::{self, ALL};
 use crate::sys::kill;
 
+/// The agent's time from `SIGTERM` to `SIGKILL`.
+const TERMINATION_TIME: Timer = Timer::new("termination", TERMINATION_TIME_MAX, TERMINATION_TIME_MAX);
 /// How often init checks whether only shells are left.
 const SHELL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time that shells get before `SIGKILL` if other members stay.
@@ -41,7 +43,8 @@ impl Ending {
     /// Sends a signal to a process, a group or [`ALL`] members.
     pub fn send(&mut self, target: i32, signal: i32) -> io::Result<()> {
         if [libc::SIGTERM, libc::SIGHUP].contains(&signal) {
-            self.sent.retain(|_, time| time.elapsed() < TERMINATION_TIME_MAX);
+            self.sent
+                .retain(|_, time| time.elapsed() < TERMINATION_TIME.get());
             if signal == libc::SIGTERM && self.sent.keys().all(|(other, _)| *other != signal) {
                 self.earlier = members::list()?;
             }
@@ -58,12 +61,12 @@ impl Ending {
         let mut times = targets
             .iter()
             .filter_map(|target| self.sent.get(&(signal, *target)));
-        times.any(|time| time.elapsed() < TERMINATION_TIME_MAX)
+        times.any(|time| time.elapsed() < TERMINATION_TIME.get())
     }
 
     pub fn is_terminating(&self) -> bool {
         self.began
-            .is_some_and(|time| time.elapsed() < TERMINATION_TIME_MAX)
+            .is_some_and(|time| time.elapsed() < TERMINATION_TIME.get())
     }
 
     /// Sends `SIGTERM` to each member that has not just had it. They are stopped first, so that no new child is missed, and none that a
@@ -111,7 +114,7 @@ impl Ending {
         let mut living = members::list()?;
         living.retain(|pid| Stat::of(pid).is_ok_and(|stat| !stat.is_in("ZX")));
         self.shells.retain(|pid| living.contains(pid));
-        if living.len() > self.shells.len() && began.elapsed() + SHELL_TIME < TERMINATION_TIME_MAX {
+        if living.len() > self.shells.len() && began.elapsed() + SHELL_TIME < TERMINATION_TIME.get() {
             return Ok(());
         }
 

@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 
 use afield_guests::contained::{Channel, FromInit, ToInit};
 use afield_guests::sys::{credentials, signals};
+use afield_link::contain::SI_MEMBERS;
 use afield_link::wire::SpawnError;
 use afield_linux::Pid;
 use afield_linux::process::{close_all_but, exit};
@@ -342,11 +343,13 @@ impl MainLoop {
                 signal: libc::SIGWINCH,
                 ..
             } if self.processes.has_terminal() => resize(),
-            // The relay is waiting for a peer to accept the rest of the job's data.
+            // The relay is waiting for a peer to accept the rest of the job's data. `afield stop` and a shutdown leave it time for that.
             ToInit::Signal {
                 signal: signal @ (libc::SIGINT | libc::SIGTERM | libc::SIGQUIT),
-                ..
-            } if self.phase == Phase::Ending && self.processes.are_gone() => self.finish(signal, None),
+                code,
+            } if self.phase == Phase::Ending && self.processes.are_gone() && code != SI_MEMBERS => {
+                self.finish(signal, None)
+            }
             ToInit::Signal { signal, code } => self.processes.signal(signal, code),
             ToInit::Priority(nice) => self.priority.follow(nice, &self.processes),
             ToInit::Hold(hold) => {
