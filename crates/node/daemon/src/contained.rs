@@ -227,7 +227,10 @@ impl Monitor {
                 )
             })? > 0
             {
-                PausePoint::SessionReceive.reach();
+                // Home may already have started the next job, for which the point is meant.
+                if !self.has_finished {
+                    PausePoint::SessionReceive.reach();
+                }
                 let (message, received) = self.job.channel.receive_with()?;
                 self.handle(message, received.descriptor)?;
             }

@@ -1,5 +1,5 @@
 """Uses a contained job's ports from home: ports.py SCENARIO NODE. The job runs this file too, and evaluates its input."""
-import json, os, socket, subprocess, sys, threading, time
+import contextlib, json, os, socket, subprocess, sys, threading, time
 
 LOOPBACK = "127.0.0.1"
 servers = {}
@@ -66,15 +66,20 @@ def fetch(port, host=LOOPBACK):
 
 
 def until(condition):
-    end = time.monotonic() + 30
+    end = time.monotonic() + int(os.environ["AWAIT_SECONDS"])
     while not condition():
         assert time.monotonic() < end, "timed out"
         time.sleep(0.02)
 
 
 def free_ports(count):
-    sockets = [socket.create_server((LOOPBACK, 0)) for _ in range(count)]
-    return [it.getsockname()[1] for it in sockets]
+    """Stays below the ports that a kernel chooses, since another server at home or in the job could get one of those."""
+    ports, candidate = [], 10000 + int.from_bytes(os.urandom(2), "little") % 20000
+    while len(ports) < count:
+        candidate += 1
+        with contextlib.suppress(OSError), socket.create_server((LOOPBACK, candidate)):
+            ports.append(candidate)
+    return ports
 
 
 def approve(*lines, contain="true"):
@@ -162,8 +167,8 @@ def options():
 
 
 def automatic():
-    named, near, six = free_ports(3)
-    taken = listen(name="home")
+    named, near, six, taken = free_ports(4)
+    listen(taken, name="home")
     approve("publish = 'auto'", f"home_ports = ['{named}:{near}']")
     job = Job()
 

@@ -8,11 +8,12 @@ configure
 # ps_json EXPRESSION: evaluates it in Python, with `jobs` from `afield ps`.
 ps_json() { afield ps --json | python3 -Sc 'import json, sys; jobs = json.load(sys.stdin); print(eval(sys.argv[1]))' "$1"; }
 ends_with() { local status=0; wait $2 || status=$?; equal $status $1; }
+has_jobs() { [ "$(ps_json 'len(jobs)')" = $1 ]; }
 stop() { afield stop; wait; is_idle; }
 
 # stay NAME OPTION...: starts a job that has a daemon, and that writes its host name and both pids to NAME.
 stay() {
-    start "${@:2}" sh -c 'daemon=$(setsid sleep 1000 > /dev/null & echo $!); echo $(uname -n) $$ $daemon > $0; exec sleep 1000' $1
+    start "${@:2}" sh -c 'daemon=$(setsid sh -c "echo \$\$; exec sleep 1000 > /dev/null" &); echo $(uname -n) $$ $daemon > $0; exec sleep 1000' $1
     await test -s $1
 }
 states() { run sh -c 'for pid; do cut -d" " -f3 /proc/$pid/stat 2> /dev/null || echo gone; done' sh $(cut -d' ' -f2- $1) | xargs; }
@@ -61,7 +62,8 @@ together() {
 
 build_server() {
     for _ in 1 2 3; do run $peers build 'os.getpid()'; done > pids
-    equal "$(wc -l < pids) $(sort -u pids | wc -l) $(ps_json 'len(jobs)')" '3 1 1'
+    equal "$(wc -l < pids) $(sort -u pids | wc -l)" '3 1'
+    await has_jobs 1
     stop
 }
 
@@ -76,23 +78,23 @@ separate_signals() {
     stay first; first=$job
     stay second
     kill -STOP $job; await has_states second 'T T'
-    has_states first 'S S'
+    await has_states first 'S S'
     kill -CONT $job; await has_states second 'S S'
     afield freeze $job > /dev/null; await has_states second 'T T'
-    has_states first 'S S'
+    await has_states first 'S S'
     afield thaw $job > /dev/null; await has_states second 'S S'
 
     # The container outlasts the job that has created it.
     kill -KILL $first; ends_with 137 $first
     await has_states first 'gone gone'
-    has_states second 'S S'
+    await has_states second 'S S'
 
     stay third
     kill $job; ends_with 143 $job
-    has_states third 'gone S'
+    await has_states third 'gone S'
     kill "$(ps_json "[it['pid'] for it in jobs if it['job'] == $job][0]")"
     await has_states third 'gone gone'
-    has_states second 'S S'
+    await has_states second 'S S'
     stop
 }
 
@@ -103,14 +105,14 @@ killed_init() {
     ends_with 125 $job
     grep -q 'its init process was killed' message
     has_states second 'gone gone'
-    has_states first 'S S'
+    await has_states first 'S S'
     stop
 }
 
 shared_confinement() {
     stay first
     run python3 -S confinement.py shared
-    has_states first 'S S'
+    await has_states first 'S S'
     stop
 }
 
@@ -310,6 +312,7 @@ daemon_holds_nothing_alone() {
     (($(< count) < 30))
     run $peers build 'churn_later("tree")' > /dev/null
 
+    await has_jobs 1
     local daemon=$(ps_json 'jobs[0]["pid"]')
     waits() { afield explain $daemon | awk '$4 ~ "/tree" { sum += $1 } END { print sum + 0 }'; }
     local before=$(waits)
@@ -321,7 +324,7 @@ daemon_holds_nothing_alone() {
 daemons_and_queue() {
     for _ in $(seq $(nproc)); do run --queue sh -c 'setsid sleep 1000 > /dev/null 2>&1 &'; done
     run --queue true
-    equal "$(ps_json 'len(jobs)')" $(nproc)
+    await has_jobs $(nproc)
     stop
 }
 
@@ -330,6 +333,8 @@ listing() {
     stay shared; shared=$job
     start --no-project --contain $peers server 7005
     await test -e listening-7005
+    await run grep -qx sleep /proc/$(cut -d' ' -f3 shared)/comm
+    await has_jobs 3
 
     afield ps > table
     grep -Eq -- '- [0-9]+ \[port 7001\] python3 .* build 1$' table

@@ -153,9 +153,11 @@ network() { python3 -S network.py home afield run --on "$node" --contain; }
 priorities() {
     equal "$(nice -n 3 afield run --on "$node" --contain nice -n 2 sh -c nice)" "$(nice -n 5 nice)"
 
-    start sh -c ': > begun; until [ $(nice) = 19 ]; do sleep 0.05; done'
+    # An embedded node has inherited the 3. With the lowest priority, the job would starve among other tests.
+    local value=$(nice -n 4 nice)
+    start sh -c ': > begun; until [ $(nice) = $0 ]; do sleep 0.05; done' $value
     await test -e begun
-    renice -n 19 -p $job
+    renice --priority $value -p $job
     wait $job
 }
 
