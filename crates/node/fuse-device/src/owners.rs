@@ -57,6 +57,16 @@ impl IdMap {
         self.below.is_none()
     }
 
+    /// Returns the owner that a process sees in a user namespace within the sandbox's. That can map only the sandbox's own IDs,
+    /// which appear there as `mapped`.
+    pub fn nested_owner(&self, (uid, gid): Owner, mapped: Owner) -> Owner {
+        let translate = |id: u32, own: u32, mapped: u32| if id == own { mapped } else { NOBODY };
+        (
+            translate(uid, self.shown.0, mapped.0),
+            translate(gid, self.shown.1, mapped.1),
+        )
+    }
+
     /// Returns true if the sandbox's user namespace maps both `uid` and `gid`. An ID of -1, which tells
     /// `chown` to make no change, counts as mapped.
     pub fn are_mapped(&self, (uid, gid): Owner) -> bool {

@@ -181,7 +181,16 @@ pub(crate) fn correct(
         at_home[stat::INODE..][..8].copy_from_slice(&inode.to_ne_bytes());
         at_home[STAT_MOUNT..].fill(0);
         show(&mut shown, extended, &at_home);
-    } else if is_homes && let Some((uid, gid)) = tree.cached().real_owner(word(&shown, inode_at)) {
+    } else if let Some(real) = is_homes
+        .then(|| tree.cached().real_owner(word(&shown, inode_at)))
+        .flatten()
+    {
+        let (uid, gid) = match context.owners() {
+            Some(ids) if context.guests.has_nested_user_namespace(pid, tid)? => {
+                ids.nested_owner(real, (half(&shown, uid_at), half(&shown, gid_at)))
+            }
+            _ => real,
+        };
         shown[uid_at..][..4].copy_from_slice(&uid.to_ne_bytes());
         shown[gid_at..][..4].copy_from_slice(&gid.to_ne_bytes());
     }

@@ -107,6 +107,7 @@ cases! {
     a_file_size_limit_spares_streams: Case::home(concat!("python3 - $AF <<'END'\n", include_str!("../../scripts/contain/size_limit.py"), "END")).tools(&["python3"]);
     inotify_has_the_announced_bytes: Case::guest("python3 -S event_sizes.py").file("event_sizes.py", script!("contain/event_sizes.py")).tools(&["python3"]);
     owners_stay_exact [every_account]: Case::guest("python3 -S owners.py").file("owners.py", script!("contain/owners.py")).tools(&["python3"]);
+    owners_in_a_user_namespace [every_account]: Case::guest("for map in -r -c ''; do unshare -U $map stat -c %u:%g /etc/passwd .; done").tools(&["unshare"]);
     process_substitution: Case::home("$AF bash -c 'seq 100000 > >(sleep 0.3; gzip -n > a.gz; echo done)' | cat; zcat a.gz | cksum").tools(&["bash", "gzip"]);
 }
 

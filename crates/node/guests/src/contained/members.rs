@@ -1,16 +1,17 @@
 //! Finds the job of an untraced thread.
 //!
 //! The session sees neither the creation nor the end of a member. It follows a caller's parents up to a job, and remembers the
-//! result briefly. It reads only `/proc/TID/status`, since other files there can block during an `execve`.
+//! result briefly. It reads only `/proc/TID/status` for that, since other files there can block during an `execve`.
 
 use std::collections::HashMap;
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use afield_link::deferred::Scope;
 use afield_linux::Pid;
-use afield_linux::proc::Status;
+use afield_linux::proc::{self, Status};
 use afield_sync::Mutex;
 
 use super::{Job, translator};
@@ -49,6 +50,8 @@ pub(crate) struct Members {
     is_enabled: bool,
     /// Set once the sandbox is ready.
     translator: OnceLock<Mutex<UnixStream>>,
+    /// The target of `/proc/PID/ns/user` for the sandbox's processes, once it has been needed.
+    user_namespace: OnceLock<Vec<u8>>,
     table: Mutex<Table>,
 }
 
@@ -118,6 +121,20 @@ impl Guests {
     pub fn job(&self, relay: Pid) -> Option<Arc<Job>> {
         self.are_contained()
             .then(|| self.members.table.lock().jobs.get(&relay).cloned())?
+    }
+
+    /// Returns whether `tid` is a member of the job of `relay`, and in a user namespace that a member has created.
+    pub fn has_nested_user_namespace(&self, relay: Pid, tid: Pid) -> io::Result<bool> {
+        let namespace_of = |pid: Pid| proc::link(&format!("{pid}/ns/user"));
+        let sandbox = match (self.members.user_namespace.get(), self.job(relay)) {
+            (_, None) => return Ok(false),
+            (Some(known), _) => known,
+            (None, Some(job)) => {
+                let found = namespace_of(job.init)?;
+                self.members.user_namespace.get_or_init(|| found)
+            }
+        };
+        Ok(namespace_of(tid)? != *sandbox)
     }
 
     pub fn remove_job(&self, relay: Pid) {
