@@ -5,9 +5,10 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, require, write_files};
+use afield_e2e::{Arena, Job, Mode, modes, require, until, write_files};
 use serde_json::Value;
 
 modes! {
@@ -17,6 +18,7 @@ modes! {
     long_trace [remote]: |mode| run(mode, long_trace);
     large_trace [remote]: |mode| run_in_arena(Arena::undisturbed(mode), large_trace);
     new_files [remote]: |mode| run(mode, new_files);
+    secrets [remote]: |mode| run(mode, secrets);
     huge [long_remote]: |mode| run(mode, huge);
     packages [remote]: |mode| run(mode, |arena| packages(arena, |_| {}));
     installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, give_to_root));
@@ -127,6 +129,37 @@ const SETTLED: Duration = Duration::from_secs(3);
 const SOON_SETTLED: Duration = Duration::from_millis(1100);
 
 /// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
+/// A scan sends no hidden or private neighbour, unless the job shows that such files are ordinary.
+fn secrets(arena: &mut Arena) {
+    arena.shorten_timer("recent-changes");
+    arena.start_node();
+    arena.prepare(
+        "umask 022; mkdir -p open keys; for f in open/{100..159}; do echo text > $f; done
+        echo canary-hidden > open/.env; echo plain-neighbour > open/150a
+        umask 077; mkdir closed .ssh; for f in closed/{100..399}; do echo text > $f; done
+        echo canary-private | tee open/150b keys/key .ssh/key",
+    );
+    std::thread::sleep(SOON_SETTLED);
+
+    let script = "cat open/???; ls keys; cat closed/*; ls .ssh";
+    let (count, explained) = count_misses(arena, &["sh", "-ec", script]);
+    // Without prefetching, each file in `closed` costs at least one.
+    eprintln!("COUNT {count}");
+    assert!(count < 300, "{:#}", explained["all"]);
+
+    let is_cached = |text| {
+        let search = Command::new("grep")
+            .args(["-rqsF", text])
+            .arg(arena.node_cache())
+            .status();
+        search.unwrap().success()
+    };
+    until("the plain neighbour", || {
+        is_cached("plain-neighbour").then_some(())
+    });
+    assert!(!is_cached("canary"));
+}
+
 fn new_files(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("mkdir new; for f in new/{1000..1999}; do echo text > $f; done");

@@ -23,7 +23,7 @@
 //! * Looking up several files of a larger directory prefetches the attributes of others.
 //! * Making the same query, such as `getxattr`, on several files in a directory prefetches it for the other
 //!   files there that the node knows.
-//! * Opening a directory's files in order prefetches the next files and their contents.
+//! * Opening a directory's files in order prefetches the next files and their contents, apart from `secrets`.
 //! * Touching a package prefetches its small files.
 //! * Opening a source file in a small checkout prefetches the tracked ones like it. A new worktree gets what jobs have used in its siblings.
 //! * Walking a tree, by listing its directories or by looking up its files, prefetches the listings of the next directories.
@@ -46,6 +46,7 @@ mod removals;
 mod replay;
 mod round;
 mod scans;
+mod secrets;
 mod sequential;
 mod siblings;
 mod sources;

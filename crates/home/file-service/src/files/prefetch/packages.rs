@@ -24,10 +24,10 @@ use std::sync::Arc;
 use afield_abi::fuse::Opcode;
 use afield_link::contents::INLINE_BYTES_MAX;
 use afield_link::shortcuts::Shortcut;
-use rustix::fs::Statx;
 
 use super::round::{Reading, Round};
 use super::scans::Visit;
+use super::secrets::{is_hidden, is_private};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX};
 use crate::files::READING;
 use crate::files::inodes::Inode;
@@ -160,14 +160,6 @@ fn extension(name: &CStr) -> &[u8] {
 /// Returns the extension of a package's name. Python keeps the metadata of each in a `.dist-info`, and reads all of those in a row.
 fn kind_of(package: &Inode) -> Option<Box<[u8]>> {
     package.name().map(|name| extension(&name).into())
-}
-
-fn is_hidden(inode: &Inode) -> bool {
-    inode.name().is_none_or(|name| name.to_bytes().starts_with(b"."))
-}
-
-fn is_private(stat: &Statx) -> bool {
-    u32::from(stat.stx_mode) & (libc::S_IRGRP | libc::S_IROTH) == 0
 }
 
 impl Prefetcher {

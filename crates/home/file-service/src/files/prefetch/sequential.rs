@@ -20,6 +20,7 @@ use zerocopy::FromBytes;
 use super::order::{Entries, Order};
 use super::round::{Reading, Round};
 use super::scans::{Step, Visit};
+use super::secrets::Secrets;
 use super::traces::{Program, TraceEntry, TracedOperation};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due};
 use crate::files::READING;
@@ -61,6 +62,7 @@ pub(super) struct SequentialState {
     /// Inode IDs of the files that prefetch passed over, such as empty or large ones. Opens of these files
     /// are ignored when detecting whether a guest reads a directory's files in order.
     skipped: HashSet<u64>,
+    secrets: Secrets,
 }
 
 /// A file that was sent to the node before any guest asked for it. If a guest then opens the file, later runs
@@ -127,22 +129,19 @@ impl Prefetcher {
                     .record::<OpenRequest>()
                     .map_or(u32::MAX, |open| open.flags);
                 let others = (libc::O_ACCMODE | libc::O_TRUNC) as u32 | OPEN_FOR_EXECUTION;
-                let directory = self
-                    .files
-                    .tree
-                    .inodes
-                    .get(inode)
-                    .ok()
-                    .and_then(|inode| inode.parent());
-                match directory.filter(|_| flags & others == libc::O_RDONLY as u32) {
-                    Some(directory) => {
-                        let count = self.window_after(directory, inode);
-                        self.send_following(program, directory, (inode, count), &mut send)?;
-                        self.prefetch_package(program, inode, &mut send)?;
-                        self.prefetch_tracked(program, inode, &mut send)
-                    }
-                    None => Ok(()),
+                let file = self.files.tree.inodes.get(inode).ok();
+                let file = file.filter(|_| flags & others == libc::O_RDONLY as u32);
+                let Some((directory, file)) = file.and_then(|file| Some((file.parent()?, file))) else {
+                    return Ok(());
+                };
+                if let Ok(stat) = self.files.tree.stat(&file) {
+                    self.sequential.lock().secrets.note_open(&file, &stat);
                 }
+
+                let count = self.window_after(directory, inode);
+                self.send_following(program, directory, (inode, count), &mut send)?;
+                self.prefetch_package(program, inode, &mut send)?;
+                self.prefetch_tracked(program, inode, &mut send)
             }
             Some(Opcode::OpenDirectory) => {
                 let reads_files = self.sequential.lock().walker.1;
@@ -242,7 +241,11 @@ impl Prefetcher {
             if round.bytes >= BYTES_MAX {
                 break;
             }
-            self.send_file(round, program, inode, Reading::Plain);
+            if self.is_secret(directory, inode).unwrap_or(true) {
+                self.sequential.lock().skip(inode);
+            } else {
+                self.send_file(round, program, inode, Reading::Plain);
+            }
             (last, looked) = (Some(inode), looked + 1);
             if round.answers.payload.len() >= PAYLOAD_BYTES {
                 send(round.take_batch())?;
@@ -256,6 +259,13 @@ impl Prefetcher {
                 .advance(&(directory, Visit::Read), last, Instant::now());
         }
         Ok(looked)
+    }
+
+    fn is_secret(&self, directory: u64, file: u64) -> Option<bool> {
+        let tree = &self.files.tree;
+        let (directory, file) = (tree.inodes.get(directory).ok()?, tree.inodes.get(file).ok()?);
+        let stat = tree.stat(&file).ok()?;
+        Some(self.sequential.lock().secrets.include(&directory, &file, &stat))
     }
 
     /// Prefetches a file. If a guest opens it, it becomes part of the trace of `program`.
