@@ -1,9 +1,34 @@
-//! Parser for fanotify events.
+//! The fanotify events to which home subscribes, and their parser.
 
 use afield_linux::Pid;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::sys::HANDLE_BYTES_MAX;
+
+/// The fanotify events to subscribe to on a watched directory: changes to its entries and to the directory
+/// itself.
+pub const DIRECTORY_MASK: u64 = libc::FAN_CREATE
+    | libc::FAN_DELETE
+    | libc::FAN_MOVED_FROM
+    | libc::FAN_MOVED_TO
+    | libc::FAN_ATTRIB
+    | libc::FAN_DELETE_SELF
+    | libc::FAN_MOVE_SELF
+    | libc::FAN_ONDIR;
+
+/// The fanotify events to subscribe to on a watched regular file.
+pub const FILE_MASK: u64 = libc::FAN_MODIFY
+    | libc::FAN_ATTRIB
+    | libc::FAN_OPEN
+    | libc::FAN_CLOSE_WRITE
+    | libc::FAN_DELETE_SELF
+    | libc::FAN_MOVE_SELF;
+
+/// The fanotify events to subscribe to on a watched symbolic link.
+pub const LINK_MASK: u64 = libc::FAN_ATTRIB | libc::FAN_DELETE_SELF | libc::FAN_MOVE_SELF;
+
+/// Events that add or remove a directory entry.
+pub const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO;
 
 /// Maximum size of one info record in a fanotify event, including its header, file handle and name.
 const RECORD_BYTES_MAX: usize = 4 + 8 + 8 + HANDLE_BYTES_MAX + 256 + 8;

@@ -11,8 +11,9 @@ use afield_sync::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 
+use super::event::DIRECTORY_MASK;
 use super::sources::{Interface, Sources};
-use super::{DIRECTORY_MASK, sys};
+use super::sys;
 
 pub(crate) const BTRFS_MAGIC: u32 = 0x9123_683e;
 const NFS_MAGIC: u32 = 0x6969;

@@ -17,7 +17,8 @@ use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::event::Key;
-use super::{State, notify_watchers, sys};
+use super::listener::notify_watchers;
+use super::{State, sys};
 
 /// The most recent snapshot of the mount table.
 #[derive(Debug)]

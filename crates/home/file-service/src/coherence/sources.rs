@@ -16,9 +16,9 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 use tracing::debug;
 
-use super::event::{self, Event, Key};
+use super::event::{self, DIRECTORY_MASK, Event, FILE_MASK, Key, LINK_MASK, NAME_EVENTS};
 use super::mounts::{BTRFS_MAGIC, FileSystem};
-use super::{DIRECTORY_MASK, FILE_MASK, LINK_MASK, NAME_EVENTS, sys};
+use super::sys;
 use crate::files::proc_path;
 
 type Result<T> = std::result::Result<T, Errno>;

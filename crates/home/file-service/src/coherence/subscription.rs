@@ -1,24 +1,39 @@
 //! Keeps one node's file cache coherent by watching inodes and delivering invalidations.
 
-use std::collections::HashMap;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use afield_link::deferred::Delegation;
 use afield_link::invalidation::{self, Change, FreshAttributes};
 use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use rustix::io::Errno;
 
-use super::log::{InvalidationLog, NextSequence};
-use super::writable_directories::WritableDirectories;
+use super::authors::{ChangeGuard, WriteActivity};
+use super::directories::folds_case;
+use super::event::{DIRECTORY_MASK, FILE_MASK, Key, LINK_MASK};
+use super::listener::{Listener, notify_watchers};
+use super::log::NextSequence;
 use super::{
-    Candidate, Coherence, DIRECTORY_MASK, Delegations, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, InodeAccess,
-    Key, LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, RESET_MARKS_MIN, Record, Search, State,
-    WatchError, Watcher, WriteActivity, Writers, folds_case, notify_watchers, sys,
+    Candidate, Coherence, Delegations, FileSystem, InodeAccess, Mark, Record, State, WatchError, Watcher,
+    Writers,
 };
 use crate::files::PathDescriptor;
+
+/// Number of marks from which home removes them all when it gets no further one. A file without a mark costs a round
+/// trip at each use, whereas a dropped cache is refilled in bulk.
+const RESET_MARKS_MIN: usize = 4096;
+
+/// Minimum interval between such resets while home has fewer marks, as when other programs have taken the rest.
+const RESET_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time for which a node may keep a file's newly fetched pages while it fetches other files.
+///
+/// This applies to files that another process may be writing. Home normally invalidates their pages with its
+/// next message to the node. Without a grace period, a guest that needs pages of two such files would
+/// livelock: fetching either page would invalidate the other.
+pub(super) const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 impl Coherence {
     /// Subscribes a node to invalidations of its file cache. `table` is home's inode table for that node.
@@ -28,23 +43,8 @@ impl Coherence {
         let number = state.session_next;
         state.session_next += 1;
 
-        state.listeners.insert(
-            number,
-            Listener {
-                log: InvalidationLog::default(),
-                end: Arc::clone(&end),
-                author: Arc::clone(&author),
-                inodes: table,
-                hot: HashMap::new(),
-                hot_from: 0,
-                writable_directories: WritableDirectories::default(),
-                has_recall: false,
-                lock_recalls: Default::default(),
-                unseen: None,
-                notifier: None,
-                is_resting: false,
-            },
-        );
+        let listener = Listener::new(table, Arc::clone(&end), Arc::clone(&author));
+        state.listeners.insert(number, listener);
         Subscription {
             holder: Delegations::new(self, number),
             coherence: Arc::clone(self),
@@ -73,18 +73,6 @@ pub struct Subscription {
 /// after it may have raced with that request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(u64);
-
-/// A guard held while home may be modifying files for a node. It lets home attribute the resulting fanotify
-/// events to that node.
-#[derive(Debug)]
-pub struct ChangeGuard<'a>(&'a WriteActivity);
-
-impl Drop for ChangeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.done.store(true, Ordering::SeqCst);
-        self.0.active.fetch_sub(1, Ordering::SeqCst);
-    }
-}
 
 impl Subscription {
     /// Returns the current position in the log of file changes. Call before executing a request, to detect
@@ -127,8 +115,7 @@ impl Subscription {
     /// Returns a guard to hold while executing a node's request that may modify files, so that the resulting
     /// fanotify events can be attributed to that node.
     pub fn changing(&self) -> ChangeGuard<'_> {
-        self.author.active.fetch_add(1, Ordering::SeqCst);
-        ChangeGuard(&self.author)
+        self.author.begin()
     }
 
     /// Returns whether home is executing a change for any other node.
@@ -138,7 +125,7 @@ impl Subscription {
             .listeners
             .iter()
             .filter(|(number, _)| **number != self.number);
-        others.any(|(_, listener)| listener.author.active.load(Ordering::SeqCst) > 0)
+        others.any(|(_, listener)| listener.author.is_active())
     }
 
     /// Returns whether any other node may hold a file.
@@ -371,93 +358,6 @@ impl Subscription {
         listener.writable_directories.has(inode)
     }
 
-    /// Tests whether other processes have a watched file open for writing, given its `O_PATH` descriptor. The
-    /// result is cached until a fanotify event invalidates it.
-    pub fn probe_writers(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        if mark.is_throttled() {
-            return mark.writers();
-        }
-        if mark.key.inotify_watch().is_none() {
-            return self.resolve_writers(mark, || self.coherence.writers_of(mark, file).0);
-        }
-
-        // The lock keeps the probe's own event queued until its descriptor is recorded.
-        let mut state = self.coherence.lock();
-        if state.probes.len() >= PROBES_OPEN_MAX {
-            self.coherence.drain(&mut state);
-        }
-        if mark.writers() == Writers::Unknown {
-            let (writers, probe) = self.coherence.writers_of(mark, file);
-            mark.set_writers(writers, mark.writers_generation());
-            state.probes.extend(probe.map(|probe| (mark.key.clone(), probe)));
-        }
-        mark.writers()
-    }
-
-    fn resolve_writers(&self, mark: &Mark, ask: impl FnOnce() -> Writers) -> Writers {
-        let known = mark.writers();
-        if known != Writers::Unknown {
-            return known;
-        }
-        let doubts = mark.writers_generation();
-        let writers = ask();
-        self.set_writers(mark, writers, doubts);
-        mark.writers()
-    }
-
-    /// Tests whether other processes have a watched file open for writing, unless the answer is cached.
-    /// `file` is already open read-only, so the test raises no fanotify event.
-    pub fn probe_via_reader(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
-    }
-
-    /// Tests whether any process other than this node's guests may be writing to a file. `file` is the
-    /// descriptor through which home writes for those guests.
-    ///
-    /// The test tries to take a write lease (`F_SETLEASE`), so it cannot tell other readers from writers.
-    pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        let known = mark.writers();
-        if known == Writers::None {
-            return known;
-        }
-        let doubts = mark.writers_generation();
-        if self.coherence.has_no_writers(file, true) == Ok(true) {
-            self.set_writers(mark, Writers::None, doubts);
-        }
-        mark.writers()
-    }
-
-    /// Records that a file may have gained a writer without being opened, and invalidates it on all nodes.
-    pub(crate) fn suspect_writers(&self, mark: &Mark) {
-        let mut state = self.coherence.lock();
-        mark.invalidate_writers();
-        super::notify_watchers(&mut state, &mark.key, None, |inode| Change::Contents { inode });
-    }
-
-    fn set_writers(&self, mark: &Mark, writers: Writers, doubts: u64) {
-        let _state = self.coherence.lock();
-        mark.set_writers(writers, doubts);
-    }
-
-    /// Returns true if all guests have search permission on a watched directory. Only then may the node reuse
-    /// one guest's name lookups for other guests. Always false for a case-insensitive directory. `directory`
-    /// is an `O_PATH` descriptor.
-    pub fn is_searchable_by_all(&self, mark: &Mark, directory: BorrowedFd<'_>) -> bool {
-        if mark.case_insensitive {
-            return false;
-        }
-        if self.coherence.root && !self.mixed_credentials.load(Ordering::SeqCst) {
-            return true;
-        }
-        if mark.search() == Search::Unknown {
-            let doubts = mark.search_generation();
-            let search = self.coherence.search_of(directory);
-            let _state = self.coherence.lock();
-            mark.set_search(search, doubts);
-        }
-        mark.search() == Search::All
-    }
-
     /// Returns whether file permissions may differ between the guests on this node.
     pub fn has_mixed_credentials(&self) -> bool {
         self.mixed_credentials.load(Ordering::SeqCst)
@@ -471,14 +371,6 @@ impl Subscription {
                 listener.log.push(&listener.end, Change::Everything);
             }
         }
-    }
-
-    /// Runs `work` while keeping home from probing files with `F_SETLEASE`. Home briefly takes such a lease
-    /// to learn whether a file is open for writing. The lease could make a non-blocking `open` in `work` fail
-    /// with `EAGAIN`.
-    pub fn without_probes<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _alone = self.coherence.probing.write();
-        work()
     }
 
     /// Sets the callback that sends pending file cache invalidations to this node. The callback must not
@@ -625,32 +517,6 @@ fn append_current_attributes(table: &Weak<dyn InodeAccess>, payload: &mut Vec<u8
         if let Some(attributes) = table.current_attributes(inode) {
             // Cannot fail: the size was checked above.
             let _ = invalidation::append_fresh_attributes(payload, &FreshAttributes { inode, attributes });
-        }
-    }
-}
-
-/// Tests a regular file for writers with a lease. Returns `None` if no lease is available.
-pub(crate) fn has_writer(session: Option<&Subscription>, file: BorrowedFd<'_>) -> Option<bool> {
-    /// NFS, CIFS and SMB2 refuse a lease unless the server has delegated the file.
-    const DELEGATING: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
-    if DELEGATING.contains(&(rustix::fs::fstatfs(file).ok()?.f_type as u32)) {
-        return None;
-    }
-    let open = super::open_for_probe(file).ok()?;
-    Some(!has_no_writers(session, open.as_fd(), false).ok()?)
-}
-
-/// Tests an open file for writers with a lease. If the file `is_writable`, any other open file counts as a writer.
-pub(crate) fn has_no_writers(
-    session: Option<&Subscription>,
-    file: BorrowedFd<'_>,
-    is_writable: bool,
-) -> rustix::io::Result<bool> {
-    match session {
-        Some(session) => session.coherence.has_no_writers(file, is_writable),
-        None => {
-            sys::ignore_lease_signals();
-            sys::has_no_writers(file, is_writable)
         }
     }
 }

@@ -4,14 +4,19 @@
 use std::ffi::CString;
 use std::fs;
 use std::io::Write;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
+use afield_abi::fuse::Attributes;
 use afield_link::invalidation::decode;
 use afield_link::piggyback::{Piggyback, PiggybackFrames};
+use rustix::fs::{Mode, OFlags};
 
+use super::subscription::HOT_GRACE_PERIOD;
 use super::*;
 use crate::test_support;
 

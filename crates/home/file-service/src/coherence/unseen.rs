@@ -11,8 +11,8 @@ use afield_link::deferred::Delegation;
 use afield_link::invalidation;
 use afield_linux::Limit;
 
-use super::event::{Event, Key};
-use super::{Mark, NAME_EVENTS, State, Subscription, file_clock};
+use super::event::{Event, Key, NAME_EVENTS};
+use super::{Mark, State, Subscription, file_clock};
 
 /// Maximum number of unseen changes. Beyond it, a change to a name counts for its whole directory.
 const CHANGES_MAX: Limit = Limit::new(1 << 14, 4);
