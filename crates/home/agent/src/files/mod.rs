@@ -1,4 +1,4 @@
-//! What the agent knows about the files of processes and jobs. [`afield_file_service`] holds the rest.
+//! The agent's file state for each process and job. All other file state is in [`afield_file_service`].
 
 pub(crate) mod checkout;
 pub(crate) mod program;

@@ -96,7 +96,7 @@ impl JobEnding {
         }
     }
 
-    /// Sends the signal that is due to a deputy with this job's pid. Returns whether to go on waiting for it.
+    /// Sends the signal that is due to a deputy with this job's pid. Returns whether to continue waiting for it.
     fn advance(&mut self, deputy: &DeputyEntry, is_away: bool) -> bool {
         if !Arc::ptr_eq(&self.job, &deputy.job_record) {
             return false;
@@ -168,7 +168,7 @@ impl Shutdown {
         }
     }
 
-    /// Sends the signals that are due. Returns whether to go on waiting.
+    /// Sends the signals that are due. Returns whether to continue waiting.
     pub fn advance(&mut self, sessions: &[Arc<Session>]) -> bool {
         let mut deputies = Vec::new();
         for session in sessions.iter().filter(|it| !it.guests.is_over()) {

@@ -22,7 +22,7 @@ pub(crate) struct Shell {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Those that may still be in use, by inode.
+    /// The entered directories that may still be in use, by inode.
     directories: BTreeMap<u64, PathBuf>,
     warnings: HashSet<String>,
 }

@@ -11,7 +11,7 @@ use afield_view::View;
 
 /// Ends a message about a volume that two containers use.
 pub(crate) const SHARED_VOLUME_RISK: &str =
-    "Pid files exclude nobody across containers, so do not run the same server in both";
+    "Pid files do not work across containers, so do not run the same server in both";
 
 /// A job that uses a container or volumes on a node.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | stage | It makes a detached mount of each new volume, since it alone has both the node's files and the sandbox's capabilities. |
 //! | session | It removes the old mount points, which detaches their mounts, and unpins the entries above them. |
-//! | init | It walks to each new mount point, and has every entry on the way expired first. The file client so learns home's present entries, which home has sent ahead of its request. |
+//! | init | It has every entry on the path to each new mount point expired, and then walks that path. This gives the file client home's current entries, which home has prefetched. |
 //! | init | It adds the mount points and attaches the volumes, as in a new sandbox. |
 //! | session | It pins the entries, after which no change at home can detach a volume. |
 //! | init | It checks that no earlier change has. |

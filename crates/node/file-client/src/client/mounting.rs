@@ -1,6 +1,6 @@
 //! Answers the lookups with which the sandbox's init makes its mounts.
 //!
-//! Home sends them ahead, and they are held and invalidated like other prefetched replies. Each is used any number of times, because
+//! Home prefetches them, and they are held and invalidated like other prefetched replies. Each is used any number of times, because
 //! init looks a name up again if the kernel may not cache it, and on the connection of the file system that is mounted there. Home
 //! cannot report every change to some of them, so no guest gets one, and they are dropped once the mounts are made.
 
@@ -56,7 +56,7 @@ impl Client {
         step
     }
 
-    /// Keeps home's reply to a lookup for the first mounts, which it has not sent ahead. Call before the reply is completed.
+    /// Keeps home's reply to a lookup for the first mounts if it was not prefetched. Call before the reply is completed.
     pub(super) fn keep_for_mounts(&mut self, request: &Forwarded, reply: &mut HomeReply) {
         let (Opcode::Lookup, ReplyEffect::Entry(Some(name))) = (request.opcode, &request.effect) else {
             return;

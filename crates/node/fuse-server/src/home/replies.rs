@@ -86,7 +86,7 @@ fn edit(server: &Arc<FuseServer>, mut awaited: Awaited, reply: &mut HomeReply) -
     Ok(())
 }
 
-/// Records what the node has to know of an entry that home has sent ahead of the `lookup` for a mount.
+/// Records a prefetched entry that has answered the `lookup` for a mount.
 pub(super) fn found_for_mount(server: &Arc<FuseServer>, mut lookup: Awaited, mut entry: EntryReply) {
     let note = Note::take_from(&mut lookup);
     edit_entry(server, &lookup, note, &mut entry);

@@ -44,7 +44,7 @@ pub struct TestNode {
     pub spawn: Option<Spawn>,
     /// The concatenated payloads of all frames from home, including prefetched replies and invalidations.
     pub received: Vec<u8>,
-    /// The names that home has sent ahead for the sandbox's mounts, if it has found them.
+    /// The existing names that home has prefetched for the sandbox's mounts.
     pub mount_names: Vec<String>,
     last_id: u64,
 }

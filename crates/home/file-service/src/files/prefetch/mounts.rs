@@ -1,6 +1,6 @@
 //! Sends the lookups that a sandbox's init makes on its way to the mount points.
 //!
-//! Most of them are in `/dev`, `/proc` and `/sys`, where home cannot report every change. They are sent all the same, since no
+//! The paths are mainly in `/dev`, `/proc` and `/sys`, where home cannot report every change. The replies are sent anyway, since no
 //! guest gets them, and the node drops them once the mounts are made. The layers answer them as they would init's own requests,
 //! so a node learns nothing from the paths that it names which it could not have asked for.
 
