@@ -188,7 +188,15 @@ def nodes(*run):
 def bystander(*run):
     """A file that only lies in an own directory can always be opened at once."""
     job = start([*run, "--own", "."], "flock.named", "both")
-    until(lambda: is_leased("flock.named"), job)
+    until(lambda: is_leased("flock.named") and os.stat("flock.named").st_size, job)
+    until(lambda: not is_leased("flock.other"), job)
+
+    # Home stops its probes for writers once it has seen an open. It reads that event before it grants the next lock.
+    def counted():
+        with open("flock.other") as file: return int(file.read())
+    first = counted()
+    until(lambda: counted() > first + 2, job)
+
     for _ in range(100): os.close(os.open("flock.other", os.O_RDONLY | os.O_NONBLOCK)); time.sleep(0.002)
     finish("flock.named", job)
 

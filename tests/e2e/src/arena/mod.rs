@@ -311,6 +311,11 @@ impl Arena {
         self.environment.push(("AFIELD_TEST_SHORT_TIMERS", name));
     }
 
+    /// Keeps the product's timers with these comma-separated names from ending, unless they are also shortened.
+    pub fn lengthen_timers(&mut self, names: &'static str) {
+        self.environment.push(("AFIELD_TEST_LONG_TIMERS", names));
+    }
+
     /// Sets how many seconds home and the node wait for a broken link to reconnect.
     pub fn set_grace(&mut self, seconds: &'static str) {
         self.grace = seconds;

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use afield_link::invalidation::Change;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -149,7 +150,7 @@ impl Coherence {
         }
         let closed = has(libc::FAN_CLOSE_WRITE) && mark.writers() != Writers::None;
         if has(libc::FAN_OPEN) && !own && mark.can_lease {
-            mark.note_open();
+            mark.note_open(Instant::now());
             if mark.writers() == Writers::None {
                 opened.entry(key.clone()).or_default().insert(event.pid);
             }

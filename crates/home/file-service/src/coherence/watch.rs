@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use afield_linux::Timer;
 use afield_sync::{Mutex, rank};
 
 use super::event::Key;
@@ -18,7 +19,7 @@ const PROBES_MAX: u32 = 8;
 const PROBE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The time after another process has opened a file during which it is expected to do so again.
-const BUSY_TIME: Duration = Duration::from_secs(1);
+const BUSY_TIME: Timer = Timer::new("busy-files", Duration::from_secs(1), Duration::ZERO);
 
 /// The state of an inode that home watches with fanotify. It includes two cached checks: whether other
 /// processes may write to the file, and whether all guests have search permission on the directory.
@@ -138,13 +139,16 @@ impl Mark {
         asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
     }
 
-    pub(super) fn note_open(&self) {
-        *self.opened.lock() = Some(Instant::now());
+    /// Records another process's open.
+    pub(crate) fn note_open(&self, now: Instant) {
+        *self.opened.lock() = Some(now);
     }
 
     /// Returns whether another process has just opened the file.
-    pub fn is_busy(&self) -> bool {
-        self.opened.lock().is_some_and(|then| then.elapsed() < BUSY_TIME)
+    pub fn is_busy(&self, now: Instant) -> bool {
+        self.opened
+            .lock()
+            .is_some_and(|then| now < then + BUSY_TIME.get())
     }
 
     /// Returns the cached answer to whether other processes may have the file open for writing.

@@ -319,7 +319,7 @@ impl CachePolicy {
         };
 
         // A writer's probe would make a nonblocking `open` at home fail, so it waits until others stop opening the file.
-        if file.writes() && mark.is_busy() {
+        if file.writes() && mark.is_busy(Instant::now()) {
             return mark.writers() == Writers::None;
         }
         self.writers(&mark, file.as_fd(), file.writes()) == Writers::None

@@ -100,6 +100,23 @@ fn attributes(client: &Client, inode: u64) -> AttributesReply {
         .unwrap()
 }
 
+/// Reads a file as the agent does for a node, which includes the probe for writers.
+fn read_for_node(client: &Client, inode: u64, handle: u64, read_flags: u32) {
+    let record = ReadRequest {
+        handle,
+        size: 4,
+        read_flags,
+        ..Default::default()
+    };
+    let ids = (client.uid, client.gid);
+    let request = encode(Opcode::Read as u32, inode, ids, &[record.as_bytes()]);
+
+    let validity = client.service.cache.begin();
+    client.service.handle(&request, &mut Vec::new());
+    let validity = client.service.open_files.update_validity(&request, validity);
+    client.service.cache.trailer(validity, &mut Vec::new());
+}
+
 #[test]
 fn a_lookup_reveals_another_clients_rename() {
     let mut client = Client::new();
@@ -429,24 +446,7 @@ fn externally_writable_mappings_are_cached_briefly() {
     assert_eq!(attributes(&client, inode).valid, 0);
     let again = client.open(inode, libc::O_RDONLY).unwrap();
     assert_eq!(again.open_flags & KEEP, 0);
-    let read = |handle, read_flags| {
-        let record = ReadRequest {
-            handle,
-            size: 4,
-            read_flags,
-            ..Default::default()
-        };
-        let request = encode(
-            Opcode::Read as u32,
-            inode,
-            (client.uid, client.gid),
-            &[record.as_bytes()],
-        );
-        let validity = client.service.cache.begin();
-        client.service.handle(&request, &mut Vec::new());
-        let validity = client.service.open_files.update_validity(&request, validity);
-        client.service.cache.trailer(validity, &mut Vec::new());
-    };
+    let read = |handle, read_flags| read_for_node(&client, inode, handle, read_flags);
     // A direct read bypasses the node's cache, but a mapping of the same handle does cache pages.
     read(again.handle, READ_LOCK_OWNER);
     assert_eq!(invalidations(&client), [""; 0]);
@@ -542,19 +542,35 @@ fn a_file_that_is_being_read_serves_for_probes() {
     let [first, last] = [(); 2].map(|()| client.open(inode, libc::O_RDONLY).unwrap().handle);
     client.release(inode, last);
 
-    let read = ReadRequest {
-        handle: first,
-        size: 4,
-        ..ReadRequest::default()
-    };
-    let request = encode(
-        Opcode::Read as u32,
-        inode,
-        (client.uid, client.gid),
-        &[read.as_bytes()],
-    );
-    let validity = client.service.cache.begin();
-    client.service.handle(&request, &mut Vec::new());
-    client.service.open_files.update_validity(&request, validity);
+    read_for_node(&client, inode, first, 0);
     assert!(client.service.tree.inodes.with_reader(inode, &mut |_| {}));
+}
+
+/// Such a probe takes a write lease, during which another process's nonblocking `open` fails.
+#[test]
+fn a_writable_file_is_not_probed_while_others_keep_opening_it() {
+    use crate::coherence::Writers;
+
+    let mut client = Client::new();
+    let coherence = Coherence::without_thread().unwrap();
+    client.service = super::service(&client.home.0, 10_000, Some(&coherence));
+    test_support::write(&client.path("file"), "text");
+
+    let (inode, start) = (client.inode("file"), Instant::now());
+    let handle = client.open(inode, libc::O_RDWR).unwrap().handle;
+    let mark = client.service.tree.inodes.get(inode).unwrap().mark().unwrap();
+    invalidations(&client);
+    assert!(!mark.is_busy(start), "the agent's own open counts");
+
+    run_external(&client, ": < file");
+    invalidations(&client);
+    assert!(mark.is_busy(start));
+
+    // Only a probe can show that the node is the sole writer.
+    let (now, hour) = (Instant::now(), Duration::from_secs(3600));
+    for (opened, writers) in [(now + hour, Writers::Some), (now - hour, Writers::None)] {
+        mark.note_open(opened);
+        read_for_node(&client, inode, handle, 0);
+        assert_eq!(mark.writers(), writers);
+    }
 }
