@@ -22,6 +22,14 @@ static int create(const char *name) {
     exit(2);
 }
 
+// `stat` alone would not wait for home if the node has a spare inode.
+static void create_at_home(const char *name) {
+    int file = create(name);
+    MUST(fsync(file));
+    MUST(close(file));
+    MUST(stat(name, &(struct stat){0}));
+}
+
 int main(int count, char **arguments) {
     int in[2], out[2];
     if (count > 1 && strcmp(arguments[1], "exclusive") == 0) mode = O_EXCL;
@@ -35,13 +43,8 @@ int main(int count, char **arguments) {
     step();
 
     if (!is_rerun) MUST(mkdir("d", 0755));
-    MUST(close(create("d/first")));
-    if (is_token) {
-        MUST(close(create("d/contested")));
-        MUST(stat("d/contested", &(struct stat){0}));
-    }
-    // Only home knows the inode number, so this waits until it has created the file.
-    MUST(stat("d/first", &(struct stat){0}));
+    create_at_home("d/first");
+    if (is_token) create_at_home("d/contested");
     step();
 
     if (is_token) MUST(unlink("d/contested"));

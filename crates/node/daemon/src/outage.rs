@@ -25,7 +25,7 @@ use afield_link::carrier::Status;
 use afield_link::outage::{LEASE_THREAD, SPOOL_BYTES_MAX, WaitingCall, uptime};
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, Stat, call_now};
-use afield_linux::{Pid, machine};
+use afield_linux::{Pid, Timer, machine};
 use afield_proxies::Proxies;
 use afield_rpc::CallError;
 use afield_sync::{Mutex, rank};
@@ -34,6 +34,9 @@ use tracing::{debug, info};
 
 /// The interval at which the link is examined during an outage.
 const STEP: Duration = Duration::from_millis(100);
+
+/// The silence from which home counts as away.
+const AWAY_TIME: Timer = Timer::new("away", SILENCE_MAX, SILENCE_MAX);
 
 /// Number of steps after which the guests are examined again.
 const SURVEY_STEPS: u64 = 10;
@@ -129,11 +132,11 @@ impl Watcher {
         let writer = &self.context.writer;
         let mut is_catching_up = false;
         while let Some(status) = writer.status() {
-            if status.silent >= SILENCE_MAX {
+            if status.silent >= AWAY_TIME.get() {
                 self.bridge(&status)?;
                 is_catching_up = true;
             } else if !is_catching_up {
-                sleep(SILENCE_MAX - status.silent);
+                sleep(AWAY_TIME.get() - status.silent);
             } else if status.traffic.waiting_bytes > CAUGHT_UP_BYTES {
                 sleep(STEP);
             } else {
@@ -164,7 +167,7 @@ impl Watcher {
             context
                 .writer
                 .status()
-                .filter(|status| status.silent >= SILENCE_MAX)
+                .filter(|status| status.silent >= AWAY_TIME.get())
         });
         for (step, status) in (0..).zip(while_away) {
             if step % GROWTH_STEPS == 0 {

@@ -65,9 +65,8 @@ os.unlink('w/d/f')
 def agrees(job, home):
     if job == home or not os.environ.get('AFIELD_OWN') or str in (type(job), type(home)):
         return job == home
-    # A node chooses the times in an own directory, but for the ctime. After a stall, a change gets the time of its arrival.
-    delay = home[-1] - job[-1]
-    return delay >= 0 and job[:4] == home[:4] and (job[:-1] == home[:-1] or delay > 0.9e9)
+    # A node chooses the times in an own directory, but for the ctime.
+    return job[:-1] == home[:-1] and job[-1] <= home[-1]
 
 g = subprocess.Popen(
     os.environ['AF'].split() + ['python3', 'g.py'],

@@ -62,10 +62,8 @@ def check():
     delays = [describe(name)[1] - ctime for name, (_, ctime) in seen.items()]
     assert min(delays) >= 0, delays
 
-    # After a stall of the machine, changes rightly get the time of their arrival.
-    if max(delays) < 0.9e9:
-        for name, (attributes, _) in seen.items():
-            assert describe(name)[0] == attributes and again[name] == seen[name], (name, seen[name], again[name], describe(name))
+    for name, (attributes, _) in seen.items():
+        assert describe(name)[0] == attributes and again[name] == seen[name], (name, seen[name], again[name], describe(name))
     times = [os.stat(name).st_mtime_ns for name in ["before", *order, "after"]]
     assert times == sorted(times), list(zip(order, times[1:]))
 

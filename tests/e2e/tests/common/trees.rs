@@ -18,11 +18,15 @@ pub const TREE: &str = r#"mkdir -p src/a/b src/c
     ln -s f1 src/c/link; chmod 400 src/c/f2; chmod 751 src/c/f3 src/a/b
     find src -exec touch -h -d @1500000000 {} +; tar --sort=name -cf src.tar src"#;
 
+/// The timers that a stall would end. A job would then wait for home, or its changes would count as late.
+const DEFERRAL_TIMERS: &str = "space-leases,write-leases,link-sources,unconfirmed-changes,late-changes,away";
+
 /// Starts a node, and creates [`TREE`] and the FIFO `go`.
 pub fn arena() -> Arena {
     require(&["git", "perl", "python3", "unzip"]);
     let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("30");
+    arena.lengthen_timers(DEFERRAL_TIMERS);
     arena.start_node();
     arena.prepare(TREE);
     arena.prepare("mkfifo go; ln -s /bin/sh cc");

@@ -136,7 +136,9 @@ mod owned {
     use super::*;
 
     fn own(case: Case) -> Case {
+        // After a stall, a change would get the time of its arrival, or collide with an earlier one at home.
         case.env("AFIELD_OWN", ".")
+            .env("AFIELD_TEST_LONG_TIMERS", "late-changes")
     }
 
     cases! {

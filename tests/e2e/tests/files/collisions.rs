@@ -61,10 +61,11 @@ fn changes_to_other_names_end_no_job() {
 fn a_late_change_does_not_overwrite_a_save() {
     let mut arena = arena();
     arena.install_program("deferred_failure");
+    arena.shorten_timer("late-changes");
 
     // The save comes just before the job's change arrives, as when the user wakes a laptop.
     let writer = job(&arena, "--own d", "exec ../bin/deferred_failure");
-    let outcome = overlap(&arena, &writer, (":", "sleep 1.2; echo saved > d/contested"));
+    let outcome = overlap(&arena, &writer, (":", "echo saved > d/contested"));
     outcome.expect_exit(125);
     let message = outcome.message();
     assert!(
@@ -80,9 +81,8 @@ fn an_editor_git_and_a_second_run_work_beside_a_job() {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(5));
     arena.write("run.py", script!("holding/second_run.py"));
-    arena.prepare(&format!(
-        "PATH={}:$PATH; node={}\n{}",
-        arena.bin().display(),
+    arena.output(&format!(
+        "set -eu; node={}\n{}",
         arena.node_address(),
         script!("holding/neighbours.sh")
     ));

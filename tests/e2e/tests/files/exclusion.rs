@@ -22,9 +22,8 @@ fn compete_with(scenario: &str, own: &str, shortcuts_off: &str) {
         "" => String::new(),
         names => format!("export AFIELD_FILES_SHORTCUTS_OFF={names}; "),
     };
-    arena.prepare(&format!(
-        "{setting}PATH={}:$PATH; node={} own={own} scenario={scenario}\n{}",
-        arena.bin().display(),
+    arena.output(&format!(
+        "set -eu; {setting}node={} own={own} scenario={scenario}\n{}",
         arena.node_address(),
         script!("exclusion/rivals.sh")
     ));
@@ -108,10 +107,8 @@ fn a_lock_in_an_own_directory_excludes_or_ends_the_job() {
     arena.start_delay(Duration::from_millis(1));
     arena.write("counter.py", script!("exclusion/own_counter.py"));
 
-    let afield = arena.bin().join("afield");
-    arena.prepare(&format!(
-        "python3 -S counter.py home {} run --stay --own . --on {}",
-        afield.display(),
+    arena.output(&format!(
+        "python3 -S counter.py home afield run --stay --own . --on {}",
         arena.node_address()
     ));
     arena.expect_clean();

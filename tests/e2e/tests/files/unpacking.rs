@@ -26,6 +26,8 @@ fn unpacker(program: &str, script: &str) -> Case {
     let setup = format!("cat > unpack.py <<'END'{UNPACKER}{program}\nEND");
     Case::home_bash(script)
         .env("AFIELD_OWN", "d,e")
+        // After a stall, a change would get the time of its arrival.
+        .env("AFIELD_TEST_LONG_TIMERS", "late-changes")
         .setup(&setup)
         .tools(&["python3"])
 }

@@ -17,6 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use afield_abi::fuse::{Opcode, RequestHeader};
 use afield_link::deferred::{CLAIMS_NAME, CLAIMS_NEW_NAME, is_delegated, links_source};
+use afield_linux::Timer;
 use rustix::io::Errno;
 
 use super::decode::RequestCursor;
@@ -25,7 +26,7 @@ use super::{CachePolicy, Tree};
 use crate::coherence::{ForeignChange, Subscription};
 
 /// The age from which a request is late.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+pub(super) const DELAY_MAX: Timer = Timer::new("late-changes", Duration::from_secs(1), Duration::ZERO);
 
 /// A change by another process that a request must not follow.
 #[derive(Debug)]
@@ -58,7 +59,7 @@ impl Collisions {
 
     fn is_late(&self) -> bool {
         let then = SystemTime::UNIX_EPOCH + Duration::from_nanos(self.deferred_at_ns.load(Ordering::Relaxed));
-        then.elapsed().is_ok_and(|age| age > DELAY_MAX)
+        then.elapsed().is_ok_and(|age| age > DELAY_MAX.get())
     }
 
     /// Returns the collision of a request, if the node has deferred that under a delegation.

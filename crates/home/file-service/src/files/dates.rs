@@ -16,14 +16,12 @@ use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
 use rustix::io::Errno;
 
 use super::changes::changes;
+use super::collisions::DELAY_MAX;
 use super::decode::RequestCursor;
 use super::delegation::inode_named;
 use super::{CachePolicy, Result, Tree};
 use crate::chain::Attribute;
 use crate::coherence::file_clock;
-
-/// The age from which a date is not used.
-const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// One node's dates, in nanoseconds since 1970. Dated requests are executed one at a time.
 #[derive(Debug, Default)]
@@ -67,8 +65,10 @@ impl Dates {
             [&self.current_ns, &self.floor_ns].map(|time| Duration::from_nanos(time.load(Ordering::Relaxed)));
         let present = now();
         // A time in the future means that the clock has been set back.
-        let is_punctual =
-            present.checked_sub(date).is_some_and(|age| age <= AGE_MAX) && (floor <= date || floor > present);
+        let is_punctual = present
+            .checked_sub(date)
+            .is_some_and(|age| age <= DELAY_MAX.get())
+            && (floor <= date || floor > present);
         let is_undisturbed = |inode: u64| {
             let stat = tree.inodes.get(inode).and_then(|inode| tree.stat(&inode));
             stat.is_ok_and(|stat| {

@@ -17,7 +17,7 @@ use afield_link::post_op::{
 };
 use afield_link::prefetch::ANY_XATTR;
 use afield_link::sharing::ALIAS_PREFIX;
-use afield_linux::{Limit, Pid};
+use afield_linux::{Limit, Pid, Timer};
 
 use super::own_listings::Listed;
 use super::touched::Modifications;
@@ -25,7 +25,7 @@ use crate::request::Request;
 
 /// Duration of a lease to use space on a file system without waiting for home. Each creation renews it, as long as home
 /// reports ample free space.
-const LEASE_DURATION: Duration = Duration::from_secs(2);
+const LEASE_DURATION: Timer = Timer::new("space-leases", Duration::from_secs(2), Duration::ZERO);
 
 /// How long after the end of its lease a record is still used, for requests that need no space.
 const RECORD_DURATION: Duration = Duration::from_secs(30);
@@ -494,7 +494,7 @@ impl Holdings {
         let origin = self.inodes.get(&directory).map_or(directory, |it| it.origin);
         self.insert(directory, (Some(Holder::Job(job)), origin), given.attributes);
         self.set_flags(directory, given.flags);
-        self.leases.insert(origin, now + LEASE_DURATION);
+        self.leases.insert(origin, now + LEASE_DURATION.get());
         names.iter().for_each(|name| self.set_name(directory, name, true));
     }
 
@@ -523,7 +523,8 @@ impl Holdings {
                     self.insert(inode, (None, inode), directory.attributes);
                 }
                 self.set_flags(inode, directory.flags);
-                self.leases.insert(origin.unwrap_or(inode), now + LEASE_DURATION);
+                self.leases
+                    .insert(origin.unwrap_or(inode), now + LEASE_DURATION.get());
             }
             _ => {
                 // The file system may be filling up.

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use afield_fuse_device::tables::HashMap;
 use afield_link::deferred::{Delegation, LinkSource, SOURCES_MAX};
+use afield_linux::Timer;
 
-const IDLE_TIME_MAX: Duration = Duration::from_secs(3);
+const IDLE_TIME_MAX: Timer = Timer::new("link-sources", Duration::from_secs(3), Duration::ZERO);
 
 #[derive(Debug, Default)]
 pub struct LinkSources {
@@ -58,7 +59,7 @@ impl LinkSources {
 
     /// Gives all sources up if guests have stopped using them.
     pub fn expire(&mut self, now: Instant) -> Option<Delegation> {
-        (now >= self.used? + IDLE_TIME_MAX).then(|| self.give_up())
+        (now >= self.used? + IDLE_TIME_MAX.get()).then(|| self.give_up())
     }
 
     /// Gives all sources up if they keep home from sending `inode`, which a guest is about to link.
@@ -91,7 +92,10 @@ mod tests {
         };
         sources.insert(source(2), true, now);
         assert_eq!((sources.make_room(11), sources.expire(now)), (None, None));
-        assert_eq!(sources.expire(now + IDLE_TIME_MAX), Some(Delegation::Sources(2)));
+        assert_eq!(
+            sources.expire(now + IDLE_TIME_MAX.get()),
+            Some(Delegation::Sources(2))
+        );
 
         sources.insert(source(1), true, now);
         sources.insert(source(3), true, now);

@@ -4,16 +4,18 @@
 //! tar take either for a change. So a job gets the same ones again until the inode does change. Other jobs get home's, which is why the
 //! kernel must cache neither.
 
+use std::time::Duration;
+
 use afield_abi::fuse::{Statx, StatxTime};
 use afield_fuse_device::tables::HashMap;
-use afield_linux::{Limit, Pid};
+use afield_linux::{Limit, Pid, Timer};
 
 use super::eviction::make_room;
 
 const INODES_MAX: Limit = Limit::new(1 << 16, 4);
 
 /// The most by which a change's ctime follows its date. Home does not use a date that is older.
-const DELAY_SECONDS_MAX: u64 = 2;
+const DELAY_MAX: Timer = Timer::new("late-changes", Duration::from_secs(2), Duration::ZERO);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Shown {
@@ -30,7 +32,7 @@ impl Shown {
             let size = (!is_directory).then_some(it.size);
             (it.inode, it.mtime, it.mode, it.uid, it.gid, it.links, size)
         };
-        let is_near = other.ctime.seconds.abs_diff(self.status.ctime.seconds) <= DELAY_SECONDS_MAX;
+        let is_near = other.ctime.seconds.abs_diff(self.status.ctime.seconds) <= DELAY_MAX.get().as_secs();
         let is_real = self.real_ctime.map_or(is_near, |real| real == other.ctime);
         state(&self.status) == state(other) && (is_real || other.ctime == self.status.ctime)
     }

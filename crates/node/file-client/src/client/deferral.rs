@@ -48,7 +48,7 @@ use afield_link::deferred::{
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
 use afield_link::shortcuts::Shortcut;
-use afield_linux::{Errno, Limit, Pid};
+use afield_linux::{Errno, Limit, Pid, Timer};
 use zerocopy::IntoBytes;
 
 use super::predictions::Bases;
@@ -71,7 +71,7 @@ const UNCONFIRMED_MAX: Limit = Limit::new(4096, 3);
 const OPEN_MAX: Limit = Limit::new(32, 1);
 
 /// How long a job defers further changes while home confirms none. Changes to names do not outlast the session, unlike writes.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Timer = Timer::new("unconfirmed-changes", Duration::from_secs(1), Duration::ZERO);
 
 /// The limits that every supported file system allows: a file's size, and the length of a link's target.
 const SIZE_MAX: u64 = 1 << 40;
@@ -730,7 +730,8 @@ impl Client {
 
     /// Returns whether `job` has to wait for a change although it holds the files.
     fn holder_must_wait(&mut self, job: Pid, touched: &Modifications) -> bool {
-        let is_silent = self.table.deferred_count() > 0 && self.now - self.unconfirmed_since > SILENCE_MAX;
+        let is_silent =
+            self.table.deferred_count() > 0 && self.now - self.unconfirmed_since > SILENCE_MAX.get();
         let is_contested = |(directory, name): &(u64, Box<[u8]>)| {
             self.caches.contests.must_wait((*directory, name), job, self.now)
         };
