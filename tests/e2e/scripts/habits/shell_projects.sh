@@ -8,7 +8,8 @@ ln -s other/below ../link
 
 job true; mkfifo keys "$top/go"; exec 7<>keys
 script -qfec "env SHELL=$(command -v bash) afield shell big" /dev/null <keys >screen & terminal=$!
-has_warnings() { [ "$(grep -ac 'afield: ' screen)" = "$1" ]; }
+# A stall can add notices about the link.
+has_warnings() { [ "$(grep -ac 'afield: .*container lacks' screen)" = "$1" ]; }
 # enter COMMAND COUNT: types the command, and expects that many warnings in all.
 enter() {
     printf '%s\n' "$1" "echo step-\$AFIELD_NODE-$((++step))" >&7

@@ -15,6 +15,8 @@ use afield_e2e::{Arena, Mode, Place, require};
 pub fn run_with_groups(mode: Mode, script: &str) {
     require(&["setpriv", "setcap", "python3"]);
     let mut arena = Arena::with_node(mode);
+    // An agent that is slow to finish with the last job would count as busy.
+    arena.lengthen_timers("retirement");
     arena.install_program("deny");
     arena.install_program("landlocked");
     let (work, private) = (arena.work(), fs::Permissions::from_mode(0o700));

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use afield_proto::channel::ChannelError;
 use afield_proto::inheritance::is_sandboxed_from;
 use afield_proto::messages::{Answer, Retirement};
@@ -14,7 +14,7 @@ use super::{Listener, reply};
 use crate::connect::MainRequest;
 
 /// Maximum time to wait for what a job that has just ended still holds.
-const SETTLING_TIME_MAX: Duration = Duration::from_secs(1);
+const SETTLING_TIME_MAX: Timer = Timer::new("retirement", Duration::from_secs(1), Duration::ZERO);
 
 impl Listener {
     /// Returns whether the agent's exit would disturb any process. Sessions without guests do not count.
@@ -57,7 +57,7 @@ impl Listener {
             return false;
         }
 
-        let deadline = Instant::now() + SETTLING_TIME_MAX;
+        let deadline = Instant::now() + SETTLING_TIME_MAX.get();
         while !self.connections.activity.close_unless(|| self.is_in_use()) {
             if Instant::now() >= deadline {
                 return false;
