@@ -187,8 +187,7 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn look_up(&mut self, directory: u64, name: &[u8]) -> Option<u64> {
-        // NTFS and ZFS can have longer names than a node accepts in a prefetched reply.
-        if name.len() > NAME_BYTES_MAX || self.files.names.starts.differs(directory) {
+        if is_too_long(name) || self.files.names.starts.differs(directory) {
             return None;
         }
         if self.files.tree.may_hang(name) {
@@ -466,7 +465,7 @@ impl<'a> Round<'a> {
     }
 
     /// Reads all entries of an open directory and returns them with their count, or `None` if they exceed
-    /// `bytes_max`. Omits the attributes of entries that the node may not cache.
+    /// `bytes_max` or a name is too long. Omits the attributes of entries that the node may not cache.
     fn entries(
         &mut self,
         opcode: Opcode,
@@ -494,7 +493,9 @@ impl<'a> Round<'a> {
                 });
             }
 
+            let mut has_long_name = false;
             for listed in Entries::new(body.as_deref().unwrap_or_default(), plus) {
+                has_long_name |= is_too_long(listed.name);
                 offset = listed.record.directory.offset;
                 count += 1;
             }
@@ -502,7 +503,7 @@ impl<'a> Round<'a> {
             if is_last {
                 return Some((entries, count));
             }
-            if body.is_none() || entries.len() > bytes_max {
+            if body.is_none() || entries.len() > bytes_max || has_long_name {
                 if plus {
                     // The node will not receive these lookups.
                     edit_entries(&mut entries, |entry, _| {
@@ -624,6 +625,11 @@ impl<'a> Round<'a> {
             self.push_reply(inode, request, result.as_deref().map_err(|errno| *errno));
         }
     }
+}
+
+/// Returns whether a node would reject a prefetched reply with `name`, and end its session. NTFS and ZFS can have such names.
+fn is_too_long(name: &[u8]) -> bool {
+    name.len() > NAME_BYTES_MAX
 }
 
 /// Returns the parent directory of an absolute path.

@@ -16,6 +16,7 @@ use zerocopy::IntoBytes;
 
 use super::super::{FileService, Options, Tree};
 use super::{Client, encode, record, z};
+use crate::chain::Chain;
 use crate::coherence::{Coherence, InodeAccess};
 use crate::files::prefetch::{PrefetchBudget, Prefetcher};
 use crate::test_support;
@@ -32,9 +33,13 @@ pub fn caching_client() -> Client {
 
 /// Creates a test client for home's file server, with caching and prefetch enabled as for a remote node.
 pub fn prefetching_client() -> Client {
+    prefetching_client_with(Chain::default())
+}
+
+pub fn prefetching_client_with(chain: Chain) -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");
-    let tree = Tree::new(&client.home.0, 10_000, Default::default()).unwrap();
+    let tree = Tree::new(&client.home.0, 10_000, chain).unwrap();
     let options = Options {
         speculates: true,
         ..Options::default()

@@ -12,6 +12,7 @@ mod full_disk;
 mod hostile;
 mod inode_table;
 mod locks;
+mod long_names;
 mod names;
 
 use std::fs::Permissions;
