@@ -158,6 +158,9 @@ pub struct Spares {
     pub wanted: u64,
 }
 
+/// Number of spare inodes with which a node begins to use a directory.
+pub const SPARES_MIN: usize = 8;
+
 /// Maximum number of spare inodes that a node holds.
 pub const SPARES_MAX: usize = 512;
 
@@ -207,6 +210,10 @@ pub const CLAIMS_NAME: u16 = 16;
 
 /// Like [`CLAIMS_NAME`], for the new name in a rename.
 pub const CLAIMS_NEW_NAME: u16 = 32;
+
+/// Bit in the `padding` of a `CREATE` or `MKDIR` that waits: if the job then holds the directory, home is to make [`SPARES_MIN`]
+/// [spare inodes](Spares) there.
+pub const WANTS_SPARES: u16 = 64;
 
 /// Bit in the `padding` of a change that the node has answered: it sets times to the latest [date](Delegation::Date) instead of the
 /// present. The node can then report those times before home has executed the change.

@@ -24,6 +24,7 @@ modes! {
     package_metadata [remote]: |mode| run(mode, package_metadata);
     tracked_sources [remote]: |mode| run(mode, tracked_sources);
     new_worktree [remote]: |mode| run(mode, new_worktree);
+    caches_in_a_new_worktree [remote]: |mode| run(mode, caches_in_a_new_worktree);
     small_writes [remote]: |mode| run(mode, small_writes);
 }
 
@@ -324,6 +325,54 @@ fn new_worktree(arena: &mut Arena) {
         &["src/c/deep/untracked.x", "src/b/unused.y"],
         0,
     );
+    arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
+}
+
+/// A job that makes a cache in each directory of a new worktree waits for little else. The bound leaves room for the spare inodes
+/// that expire while the machine stalls.
+fn caches_in_a_new_worktree(arena: &mut Arena) {
+    const DIRECTORIES: u64 = 30;
+    require(&["git"]);
+    arena.shorten_timer("recent-changes");
+    arena.start_node();
+    arena.prepare(&format!(
+        "{}mkdir one; cd one; git init -q
+        for d in package{{1..{DIRECTORIES}}}; do mkdir $d; touch $d/{{source,generated}}; done
+        git add -A; git -c user.name=a -c user.email=a@example.invalid commit -qm a; git worktree add -q --detach ../two",
+        write_files!("counts/prefetch/", "caches.py")
+    ));
+    // Without a delay, home may confirm a creation before the guest asks about the file.
+    arena.start_delay(Duration::from_millis(2));
+    std::thread::sleep(SOON_SETTLED);
+
+    let [_, causes] = ["one", "two"].map(|checkout| {
+        let mut job = arena.guest(
+            &["python3", "-S", "../caches.py", "write"],
+            Duration::from_secs(60),
+        );
+        job.arguments
+            .splice(2..2, ["--contain", "--own", "."].map(Into::into));
+        job.arguments.splice(..0, ["env", "-C", checkout].map(Into::into));
+        let running = arena.start(&job);
+        let pid = running.pid().to_string();
+        let outcome = running.wait();
+        outcome.expect_exit(0);
+
+        assert_eq!(
+            outcome.output(),
+            arena.output(&format!("cd {checkout}; python3 -S ../caches.py"))
+        );
+        arena.json(&["explain", "--json", &pid])["all"]["causes"].take()
+    });
+    let waits = |operation: &str| -> u64 {
+        let all = causes.as_object().expect("the causes").values();
+        all.filter_map(|cause| cause["operations"][operation]["trips"].as_u64())
+            .sum()
+    };
+    assert_eq!(waits("mkdir"), DIRECTORIES, "{causes:#}");
+    for operation in ["stat", "access", "opendir", "readdir"] {
+        assert!(waits(operation) <= DIRECTORIES / 2, "{operation}: {causes:#}");
+    }
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
 }
 

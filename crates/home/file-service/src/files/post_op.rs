@@ -7,7 +7,9 @@ use afield_abi::fuse::{
     AccessRequest, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest,
     Rename2Request, RenameRequest, ReplyHeader, SetAttributesRequest, open_reply_flag, set_flag,
 };
-use afield_link::deferred::{HOLDS, Spares, WANTS_DIRECTORY, is_deferred, is_metadata};
+use afield_link::deferred::{
+    HOLDS, SPARES_MIN, Spares, WANTS_DIRECTORY, WANTS_SPARES, is_deferred, is_metadata,
+};
 use afield_link::post_op::{
     EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE, WRITABLE,
 };
@@ -74,8 +76,10 @@ impl PostOp<'_> {
                     request.record::<CreateRequest>(),
                 ) {
                     after.extend(self.after_open(entry.inode, create.flags, rest));
-                    if create.open_flags & CREATE_SPARES != 0 {
-                        after.extend(self.make_spares(&mut request));
+                    if create.open_flags & CREATE_SPARES != 0
+                        && let Ok(spares) = request.name().and_then(|_| request.record::<Spares>())
+                    {
+                        after.extend(self.make_spares(inode, spares.wanted));
                     }
                 }
             }
@@ -157,6 +161,9 @@ impl PostOp<'_> {
         let names =
             wanted.find_map(|directory| self.hold_directory(request.header.pid, directory, &mut after));
         created.and_then(|new| self.delegations.hold_new(request.header.pid, inode, new));
+        if flags & WANTS_SPARES != 0 && self.delegations.is_held_for(request.header.pid, inode) {
+            reply.extend_from_slice(self.make_spares(inode, SPARES_MIN as u64).as_bytes());
+        }
         reply.extend_from_slice(after.as_bytes());
         reply.extend(names.into_iter().flatten());
     }
@@ -189,15 +196,13 @@ impl PostOp<'_> {
         is_owned(self.tree, pid, directory).then(|| self.hold_ahead(pid, directory))?
     }
 
-    /// Makes the spare inodes that a `CREATE` asks for. `request` must have been parsed up to the name.
-    fn make_spares(&self, request: &mut RequestCursor<'_>) -> Vec<PostOpAttributes> {
-        let directory = request.header.inode;
-        let wanted = request.name().and_then(|_| request.record::<Spares>());
+    fn make_spares(&self, directory: u64, wanted: u64) -> Vec<PostOpAttributes> {
         // A watch would report them.
-        let wanted = wanted
-            .ok()
-            .filter(|_| !self.cache.guests_watch(libc::IN_OPEN | libc::IN_CLOSE_WRITE));
-        let spares = (0..wanted.map_or(0, |spares| spares.wanted)).map_while(|_| {
+        if self.cache.guests_watch(libc::IN_OPEN | libc::IN_CLOSE_WRITE) {
+            return Vec::new();
+        }
+
+        let spares = (0..wanted).map_while(|_| {
             let spare = self.spares.make(self.tree, directory);
             spare
                 .inspect_err(|errno| tracing::debug!(directory, "no spare inode: {errno}"))

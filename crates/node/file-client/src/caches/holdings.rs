@@ -103,18 +103,10 @@ impl Record {
         self.holder.is_some() && !self.names.contains_key(name)
     }
 
-    /// Returns the entries that this directory may have, once home has listed it.
-    pub fn entries(&self) -> Option<impl Iterator<Item = (&[u8], Option<Listed>)>> {
-        let dots = [
-            (&b"."[..], Some(self.dots[0]?)),
-            (&b".."[..], Some(self.dots[1]?)),
-        ];
-        Some(
-            self.names
-                .iter()
-                .map(|(name, listed)| (&**name, *listed))
-                .chain(dots),
-        )
+    /// Returns the entries that this directory may have, each with what home has listed.
+    pub fn entries(&self) -> impl Iterator<Item = (&[u8], Option<Listed>)> {
+        let dots = [&b"."[..], b".."].into_iter().zip(self.dots);
+        dots.chain(self.names.iter().map(|(name, listed)| (&**name, *listed)))
     }
 
     /// Returns whether this is no directory, or a directory that is known to be empty.
@@ -214,6 +206,11 @@ impl Holdings {
             Holder::Job(job) => Some(job),
             _ => None,
         }
+    }
+
+    /// Returns the [origin](Record::origin) that `directory` has, or gets when a job begins to hold it.
+    pub fn origin(&self, directory: u64) -> u64 {
+        self.inodes.get(&directory).map_or(directory, |it| it.origin)
     }
 
     /// Adds the record of an inode that a guest has created in `parent`. A directory must still be empty.
@@ -491,7 +488,7 @@ impl Holdings {
 
     fn hold(&mut self, given: &PostOpAttributes, names: &[Box<[u8]>], job: Pid, now: Instant) {
         let directory = given.inode;
-        let origin = self.inodes.get(&directory).map_or(directory, |it| it.origin);
+        let origin = self.origin(directory);
         self.insert(directory, (Some(Holder::Job(job)), origin), given.attributes);
         self.set_flags(directory, given.flags);
         self.leases.insert(origin, now + LEASE_DURATION);

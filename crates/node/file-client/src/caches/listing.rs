@@ -7,6 +7,7 @@ use zerocopy::IntoBytes;
 
 use afield_fuse_device::RESERVED_BITS;
 
+use super::own_listings::Listed;
 use crate::request::is_special;
 
 /// Maximum length of a file name on Linux.
@@ -18,6 +19,8 @@ struct Entry {
     /// the inode has already been passed to the kernel.
     record: DirectoryEntryPlus,
     name: Box<[u8]>,
+    /// Whether the name has changed since home sent the listing.
+    is_stale: bool,
 }
 
 /// A complete prefetched directory listing.
@@ -84,7 +87,11 @@ impl Listing {
             }
 
             listing.names.insert(name.clone(), listing.entries.len());
-            listing.entries.push(Entry { record, name });
+            listing.entries.push(Entry {
+                record,
+                name,
+                is_stale: false,
+            });
         }
         listed.is_finished().then_some(listing)
     }
@@ -157,11 +164,26 @@ impl Listing {
             self.bytes += 2 * (size_of::<Entry>() + name.len());
             self.names.insert(name.into(), self.entries.len());
             let name = name.into();
-            self.entries.push(Entry { record, name });
+            self.entries.push(Entry {
+                record,
+                name,
+                is_stale: true,
+            });
             return None;
         };
+        self.entries[*at].is_stale = true;
         let entry = std::mem::take(&mut self.entries[*at].record.entry);
         (entry.inode != 0).then_some(entry.inode)
+    }
+
+    /// Returns what home has listed for `name`, unless that has changed since. Returns nothing from a listing without attributes,
+    /// since `ls -l` would then have to look up each entry.
+    pub fn listed(&self, name: &[u8]) -> Option<Listed> {
+        let entry = &self.entries[*self.names.get(name)?];
+        let DirectoryEntry {
+            inode: number, kind, ..
+        } = entry.record.directory;
+        (self.full && !entry.is_stale).then_some(Listed { number, kind })
     }
 
     /// Builds a FUSE `READDIR` reply from this listing. If `plus` is true, the format is `READDIRPLUS`. The
@@ -246,6 +268,16 @@ pub mod tests {
             body.resize(end, 0);
         }
         body
+    }
+
+    #[test]
+    fn a_change_leaves_the_other_names_listed() {
+        let mut listing = Listing::parse(&encode_entries(&[(".", 0), ("a", 7), ("b", 8)]), true).unwrap();
+        listing.take(b"a");
+        listing.invalidate_name(b"b");
+        listing.invalidate_name(b"c");
+        let is_listed = [".", "a", "b", "c"].map(|name| listing.listed(name.as_bytes()).is_some());
+        assert_eq!(is_listed, [true, true, false, false]);
     }
 
     #[test]

@@ -331,6 +331,15 @@ impl PrefetchCache {
         Some(AttributesReply::read_from_bytes(body).ok()?.attributes)
     }
 
+    /// Returns the prefetched listing of `directory`, without counting that as a use.
+    pub fn peek_listing(&self, directory: u64) -> Option<&Listing> {
+        let entry = self.held.get(self.numbers.get(&PrefetchKey::Names(directory))?)?;
+        match &entry.payload {
+            Payload::Listing(listing) => Some(listing),
+            Payload::Answer(_) => None,
+        }
+    }
+
     /// Returns whether a negative lookup or an empty listing can be cached without evicting another entry.
     pub fn has_capacity(&self) -> bool {
         const ENTRY_BYTES_MAX: usize = 4096;

@@ -762,7 +762,8 @@ impl Client {
     pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
         self.unconfirmed_since = self.now;
         self.dates.confirm(request.changes, self.now);
-        self.spares.received(request.order, &reply.after.spares, self.now);
+        self.spares
+            .received(request.order, &reply.after.spares, (request.changes, self.now));
         if reply.error != 0 {
             self.has_rejection = true;
             request

@@ -3,7 +3,7 @@
 use afield_abi::fuse::{
     AccessRequest, LinkRequest, Opcode, OpenRequest, RequestHeader, WriteRequest, write_flag,
 };
-use afield_link::deferred::{Delegation, HOLDS, Scope, WANTS_DIRECTORY};
+use afield_link::deferred::{Delegation, HOLDS, Scope, WANTS_DIRECTORY, WANTS_SPARES};
 use afield_link::post_op::{self, HELD};
 use afield_link::shortcuts::Shortcut;
 use afield_link::wire::WireError;
@@ -94,16 +94,17 @@ impl Client {
     }
 
     /// Returns the bits with which a request that waits for home asks to hold files. Any that changes a name or opens a file for
-    /// writing asks for its directory.
+    /// writing asks for its directory. A creation may also ask for spare inodes, since further ones are likely.
     pub(super) fn holding_bits(&self, request: &Request<'_>, job: Pid) -> u16 {
         let holdings = &self.caches.holdings;
         if request.opcode.changes_names() {
+            let (directory, bit) = (request.header.inode, |is_set, bit| if is_set { bit } else { 0 });
+            let wants_spares = matches!(request.opcode, Opcode::Create | Opcode::MakeDirectory)
+                && self.uses(Shortcut::SpareInodes)
+                && self.spares.wants_first(holdings.origin(directory));
             return HOLDS
-                | if holdings.holds(request.header.inode, job) {
-                    0
-                } else {
-                    WANTS_DIRECTORY
-                };
+                | bit(!holdings.holds(directory, job), WANTS_DIRECTORY)
+                | bit(wants_spares, WANTS_SPARES);
         }
 
         // Only creations renew a lease.
@@ -215,7 +216,7 @@ impl Client {
         if self.dates.tick() {
             self.give_back(Delegation::Readings(false));
         }
-        if self.spares.expire(self.now) {
+        if self.spares.expire((self.caches.changes, self.now)) {
             self.give_back(Delegation::Spares);
         }
         if let Some(sources) = self.caches.sources.expire(self.now) {

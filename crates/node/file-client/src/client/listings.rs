@@ -1,20 +1,50 @@
 //! Lists a held directory whose changes may still be on their way home.
 //!
-//! Home gives a holder only the names. Their inode numbers and types come from home's first listing, which also brings the attributes
-//! that `ls -l` needs. For a name that guests have changed since, they come from its cached entry.
+//! Home gives a holder only the names. Their inode numbers and types come from home's first listing, or from a prefetched one, which
+//! also brings the attributes that `ls -l` needs. For a name that guests have changed since, they come from its cached entry.
 
 use std::collections::BTreeMap;
 
-use afield_abi::fuse::{Opcode, ReadRequest};
+use afield_abi::fuse::{Opcode, OpenReply, ReadRequest};
+use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::ASSIGNED;
 use afield_link::shortcuts::Shortcut;
+use zerocopy::FromBytes;
 
 use super::Client;
 use super::stages::{Exchange, Step};
 use crate::caches::holdings::Holder;
+use crate::caches::opens::OpenKey;
 use crate::caches::own_listings::Listed;
+use crate::caches::prefetch::PrefetchKey;
 
 impl Client {
+    /// Moves the prefetched handle of a directory that a job is about to change and hold among the cached ones, which outlast
+    /// that change. Many tools make their cache directory before they list its parent.
+    pub(super) fn keep_prefetched_directory(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        self.holding_job(exchange).filter(|_| !self.gate.is_behind())?;
+        let (inode, directory) = (exchange.inode(), true);
+        let question = PrefetchKey::Open {
+            inode,
+            executes: false,
+            directory,
+        };
+        let body = self.caches.prefetched.take(&question)?.ok()?;
+        let (open, _) = OpenReply::read_from_prefix(&body).ok()?;
+
+        self.caches.kernel_cache.opened(inode, Contents::Listing);
+        self.keep_unused(
+            OpenKey {
+                inode,
+                flags: 0,
+                directory,
+            },
+            &open,
+            true,
+        );
+        None
+    }
+
     /// Begins a listing of the node's own, or continues one.
     pub(super) fn list_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (directory, read) = (exchange.inode(), exchange.request.record::<ReadRequest>().ok()?);
@@ -43,14 +73,20 @@ impl Client {
             return None;
         }
 
+        let prefetched = self
+            .caches
+            .prefetched
+            .peek_listing(directory)
+            .filter(|_| !self.gate.is_behind());
         let mut entries = BTreeMap::new();
-        for (name, listed) in record.entries()? {
-            if let Some(listed) = listed {
+        for (name, listed) in record.entries() {
+            if let Some(listed) = listed.or_else(|| prefetched?.listed(name)) {
                 entries.insert(name, listed);
                 continue;
             }
 
-            let inode = match self.caches.kernel_cache.lasting_entry(directory, name)? {
+            let entry = self.caches.kernel_cache.lasting_entry(directory, name);
+            let inode = match entry.filter(|_| !matches!(name, b"." | b".."))? {
                 0 => continue,
                 inode => inode,
             };

@@ -159,18 +159,18 @@ impl Client {
         None
     }
 
-    /// Caches the handle of a dormant file that home has reopened, if it `is_current`.
-    pub(super) fn reopened(&mut self, key: OpenKey, open: &OpenReply, is_current: bool) {
+    /// Caches a handle that no guest has asked for yet, if it `is_current` and may be shared. Returns false if it is closed instead.
+    pub(super) fn keep_unused(&mut self, key: OpenKey, open: &OpenReply, is_current: bool) -> bool {
         let flags = open.open_flags & (open_reply_flag::KEEP_CACHE | open_reply_flag::SINGLE_USE);
-        let mut handle = Some((open.handle, key));
-        if is_current
+        let is_kept = is_current
             && self.caches.kernel_cache.is_watched(key.inode)
-            && flags == open_reply_flag::KEEP_CACHE
-        {
-            self.count(Shortcut::DormantFiles);
-            handle = self.caches.opens.hold_unused(key, open.handle);
-        }
+            && flags == open_reply_flag::KEEP_CACHE;
+        let handle = match is_kept {
+            true => self.caches.opens.hold_unused(key, open.handle),
+            false => Some((open.handle, key)),
+        };
         self.close(handle);
+        is_kept
     }
 
     pub(super) fn open_cached(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

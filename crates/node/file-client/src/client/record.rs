@@ -63,6 +63,9 @@ impl Client {
             names,
             (sent.sent_at, now),
         );
+        let origin = self.caches.holdings.origin(inode);
+        self.spares
+            .received_first(origin, &reply.after.spares, (sent.sent_at, now));
         if !passing && sent.opcode == Opcode::Release && inode & ASSIGNED != 0 {
             self.resume_prefetch(inode, sent.sent_at);
         }

@@ -7,6 +7,7 @@ use afield_abi::rendezvous::EXECUTE_AT_HOME;
 use afield_fuse_device::RESERVED_BITS;
 use afield_fuse_device::owners::Owners;
 use afield_link::contents;
+use afield_link::shortcuts::Shortcut;
 use afield_link::wire::WireError;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
@@ -98,8 +99,12 @@ impl Client {
                 self.opened_behind(handle, key, reply.open_reply().map(|open| open.handle));
             }
             Some(Entry::Reopen { key, sent_at }) => {
-                if let Ok(open) = reply.open_reply() {
-                    self.reopened(key, &open, !passing && self.caches.is_fresh(key.inode, sent_at));
+                let is_current = !passing && self.caches.is_fresh(key.inode, sent_at);
+                if reply
+                    .open_reply()
+                    .is_ok_and(|open| self.keep_unused(key, &open, is_current))
+                {
+                    self.count(Shortcut::DormantFiles);
                 }
             }
             Some(Entry::Lease(inode)) => self.lease_answered(inode, unique, error),

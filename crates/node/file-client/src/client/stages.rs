@@ -145,6 +145,7 @@ const STAGES: &[Stage] = {
         shortcut(S::FreeSpace, &[FileSystem], Client::describe_file_system),
         shortcut(S::NewFiles, &[Read], Client::read_written),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
+        shortcut(S::Delegation, &[Create, MakeDirectory, SymbolicLink, Link], Client::keep_prefetched_directory),
 
         // From here on, the request has home's handle, and the caches assume that home will execute it.
         always(&[], Client::translate_handle),

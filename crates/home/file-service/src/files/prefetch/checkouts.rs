@@ -136,7 +136,11 @@ impl Prefetcher {
             }
             let found = round.resolve(bytes(&joined(root, inner)), DEPTH_MAX);
             match found.and_then(|id| self.files.tree.inodes.get(id).ok()) {
-                Some(inode) if inode.is_directory() => self.enter(&mut round, Some(program), inode.id),
+                Some(inode) if inode.is_directory() => {
+                    self.enter(&mut round, Some(program), inode.id);
+                    // This answers a contained job's `chdir`.
+                    round.access(inode.id, libc::X_OK as u32);
+                }
                 Some(inode) if inode.identity.kind == libc::S_IFREG => {
                     let is_empty = self.files.tree.stat(&inode).is_ok_and(|stat| stat.stx_size == 0);
                     let reading = if is_empty { Reading::Empty } else { Reading::Plain };
