@@ -12,7 +12,7 @@ static LENGTHENED: LazyLock<String> =
 /// Longer than any test.
 const LONG: Duration = Duration::from_secs(3600);
 
-/// A period whose length may cost time, but never changes a result.
+/// A period that a test can shorten or lengthen.
 #[derive(Debug, Clone, Copy)]
 pub struct Timer {
     name: &'static str,
