@@ -5,6 +5,7 @@
 
 use std::sync::OnceLock;
 
+use afield_dial::login::credentials::Credentials;
 use afield_dial::login::waiters::Requester;
 use afield_dial::login::{Daemon, ssh};
 use afield_dial::nodes::{self, Connector, NodeError};
@@ -39,11 +40,26 @@ impl Connections {
         }
     }
 
-    /// Logs in if the route of a slot's `session` has changed, or if its jobs wait for a login that a new ssh-agent may allow. The
-    /// connector from `log_in` must fill `daemon`.
+    /// Fails if the jobs of `session` wait for the user to log in. While a reconnection has further credentials to try, they do not.
+    pub(super) fn check_login(&self, place: &Place, session: &Session) -> Result<(), NodeError> {
+        match session.link.writer().status() {
+            Some(status) if status.needs_login => self.rejections.check(place, session.link.name()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether `environment` has an ssh-agent that `place` has not rejected.
+    pub(super) fn has_new_agent(&self, place: &Place, environment: &[Vec<u8>]) -> bool {
+        let credentials = Credentials::of(environment);
+        credentials.have_agent() && !self.rejections.contains(place, &credentials)
+    }
+
+    /// Logs in if the route of a slot's `session` has changed, or if its jobs wait for a login that a new ssh-agent in `environment`
+    /// may allow. The connector from `log_in` must fill `daemon`.
     pub(super) fn probe(
         &self,
         (place, session): (&Place, &Session),
+        environment: &[Vec<u8>],
         reached: &mut Reached,
         (log_in, daemon): (&dyn Fn() -> Result<Connector, NodeError>, &OnceLock<Daemon>),
         client: Option<&dyn Requester>,
@@ -53,10 +69,9 @@ impl Connections {
         };
         let route = self.routes.get(url);
         let is_rerouted = route != reached.route;
-        let has_new_agent = !session.outages.contact().is_connected()
-            && self.rejections.check(place, name).is_err()
-            && self.credentials.take_new_agent(place);
-        if !is_rerouted && !has_new_agent {
+        let may_resume =
+            || self.check_login(place, session).is_err() && self.has_new_agent(place, environment);
+        if !is_rerouted && !may_resume() {
             return Ok(None);
         }
 

@@ -106,8 +106,7 @@ impl Connections {
             let is_reconnect = first_waiters.lock().is_none();
             let waiters = first_waiters.lock().take().and_then(|waiters| waiters.upgrade());
             let connect = |login| running.connect(login, waiters.as_deref());
-            let is_barred = is_reconnect && rejections.contains(&place);
-            let attempt = |environment: &[Vec<u8>]| match &place {
+            let attempt = |credentials: &Credentials, environment: &[Vec<u8>], is_barred| match &place {
                 Place::Shell(_) if is_barred => Err(needs_login(&name)),
                 Place::Shell(shell) => connect(Login::by_shell(shell, environment, task)),
                 Place::Ssh(url, options) => {
@@ -119,7 +118,9 @@ impl Connections {
                         false if kept.exists() => by(Connection::Persistent(&kept)),
                         _ => by(Connection::Own),
                     };
-                    rejections.note(&place, &first);
+                    if !is_barred {
+                        rejections.note(&place, credentials, &first);
+                    }
 
                     first.or_else(|refusal| match refusal.needs_prompt {
                         true if is_reconnect && has_master(&kept) => by(Connection::PersistentOnly(&kept))
@@ -138,12 +139,25 @@ impl Connections {
                 }
             };
 
+            let with = |credentials: Credentials| {
+                let is_barred = || is_reconnect && rejections.contains(&place, &credentials);
+                let was_barred = is_barred();
+                let outcome = attempt(&credentials, &credentials.apply(&environment), was_barred);
+                if !was_barred || outcome.is_ok() {
+                    rejections.note(&place, &credentials, &outcome);
+                }
+
+                let bridge = outcome.map_err(|refusal| match is_barred() {
+                    true => needs_login(&name),
+                    false => refusal,
+                })?;
+                *accepted.lock() = credentials;
+                Ok::<_, Refusal>(bridge)
+            };
+
             // The latest job's ssh-agent may lack this node's key.
             let proven = accepted.lock().clone();
             let latest = is_reconnect.then(|| recent.choose(&place)).flatten();
-            let with = |credentials: Credentials| {
-                attempt(&credentials.apply(&environment)).inspect(|_| *accepted.lock() = credentials)
-            };
             let outcome = match latest.filter(|latest| *latest != proven) {
                 Some(latest) => with(latest).or_else(|refusal| {
                     match (refusal.needs_prompt || refusal.is_rejected) && !proven.have_expired() {
@@ -153,14 +167,6 @@ impl Connections {
                 }),
                 None => with(proven),
             };
-
-            if !is_barred || outcome.is_ok() {
-                rejections.note(&place, &outcome);
-            }
-            let outcome = outcome.map_err(|refusal| match is_reconnect && rejections.contains(&place) {
-                true => needs_login(&name),
-                false => refusal,
-            });
 
             // Only that route leads to the jobs on the name's former machine. Its failures say nothing about logins to the new one.
             let is_sessions = |bridge: &Bridge| daemon.get().is_none_or(|it| it.key == bridge.daemon.key);

@@ -233,6 +233,7 @@ impl Connections {
         if let Some(session) = &earlier
             && let Some(probe) = self.probe(
                 (place, session),
+                environment,
                 &mut reached,
                 (&log_in, &daemon),
                 client.as_deref(),
@@ -252,9 +253,11 @@ impl Connections {
 
         if let Some(session) = &earlier.filter(is_live) {
             if is_worth_keeping(session) {
-                // A client on a terminal then logs in, which resumes the session.
-                if !session.outages.contact().is_connected() {
-                    self.rejections.check(place, name)?;
+                // A client on a terminal then logs in, which resumes the session. The next reconnection tries a new ssh-agent.
+                if let Err(error) = self.check_login(place, session)
+                    && !self.has_new_agent(place, environment)
+                {
+                    return Err(error);
                 }
                 return Ok(Arc::clone(session));
             }

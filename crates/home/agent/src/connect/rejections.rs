@@ -1,19 +1,25 @@
-//! Remembers which nodes have rejected a login. Servers ban an address after a few such logins, so only a user's command
+//! Remembers which credentials each node has rejected. Servers ban an address after a few such logins, so only a user's command
 //! may repeat one.
+//!
+//! Logins to one node overlap, and end in any order. A rejection therefore says nothing about other credentials.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use afield_dial::login::Refusal;
+use afield_dial::login::credentials::Credentials;
 use afield_dial::nodes::NodeError;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_sync::Mutex;
 
+const REJECTED_MAX: usize = 64;
+
 pub(crate) struct Rejections {
     runtime: RuntimeDir,
-    places: Mutex<HashSet<Place>>,
+    /// What each node has rejected since its last successful login, newest first.
+    places: Mutex<HashMap<Place, Vec<Credentials>>>,
 }
 
 impl Rejections {
@@ -25,11 +31,15 @@ impl Rejections {
     }
 
     /// Records the outcome of a login.
-    pub(super) fn note<T>(&self, place: &Place, outcome: &Result<T, Refusal>) {
+    pub(super) fn note<T>(&self, place: &Place, credentials: &Credentials, outcome: &Result<T, Refusal>) {
         match outcome {
             Ok(_) => self.forget(place),
             Err(refusal) if refusal.needs_prompt || refusal.is_rejected => {
-                _ = self.places.lock().insert(place.clone())
+                let mut places = self.places.lock();
+                let rejected = places.entry(place.clone()).or_default();
+                rejected.retain(|other| other != credentials);
+                rejected.insert(0, credentials.clone());
+                rejected.truncate(REJECTED_MAX);
             }
             Err(_) => {}
         }
@@ -39,15 +49,16 @@ impl Rejections {
         self.places.lock().remove(place);
     }
 
-    pub(super) fn contains(&self, place: &Place) -> bool {
-        self.places.lock().contains(place)
+    pub(super) fn contains(&self, place: &Place, credentials: &Credentials) -> bool {
+        (self.places.lock().get(place)).is_some_and(|rejected| rejected.contains(credentials))
     }
 
-    /// Fails if the last login was rejected, and the user has not logged in since.
+    /// Fails if a login has been rejected, and neither another has succeeded nor the user has logged in since.
     pub(crate) fn check(&self, place: &Place, name: &str) -> Result<(), NodeError> {
         let has_logged_in =
             || matches!(place, Place::Ssh(url, _) if has_master(&self.runtime.ssh_connection(url)));
-        match self.contains(place) && !has_logged_in() {
+        let is_rejected = self.places.lock().contains_key(place);
+        match is_rejected && !has_logged_in() {
             true => Err(NodeError::Login {
                 node: name.to_owned(),
                 refusal: needs_login(name),

@@ -49,7 +49,8 @@ impl Credentials {
         variable(&self.0, SOCKET).is_some_and(|path| !path.is_empty()) && !self.have_agent()
     }
 
-    fn have_agent(&self) -> bool {
+    /// Returns whether they name an ssh-agent that is running.
+    pub fn have_agent(&self) -> bool {
         let connect = |path: &[u8]| {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -64,9 +65,9 @@ fn authenticates(entry: &[u8]) -> bool {
     VARIABLES.iter().any(|known| Some(known.as_bytes()) == name)
 }
 
-/// The credentials of each node's recent jobs, newest first, and whether a reconnection has tried them.
+/// The credentials of each node's recent jobs, newest first.
 #[derive(Default)]
-pub struct RecentCredentials(Mutex<HashMap<Place, Vec<(Credentials, bool)>>>);
+pub struct RecentCredentials(Mutex<HashMap<Place, Vec<Credentials>>>);
 
 impl RecentCredentials {
     /// Records those of a new job.
@@ -74,47 +75,17 @@ impl RecentCredentials {
         let (credentials, mut all) = (Credentials::of(environment), self.0.lock());
         let recent = all.entry(place.clone()).or_default();
 
-        let known = recent.extract_if(.., |(other, _)| *other == credentials).next();
-        recent.insert(0, known.unwrap_or((credentials, false)));
+        recent.retain(|other| *other != credentials);
+        recent.insert(0, credentials);
         recent.truncate(RECENT_MAX);
     }
 
     /// Chooses those for a reconnection. A job from cron, or from a login that has ended, does not displace a running ssh-agent.
     pub fn choose(&self, place: &Place) -> Option<Credentials> {
-        let recent = self.list(place);
+        let recent = self.0.lock().get(place)?.clone();
         let best = recent.iter().find(|it| it.have_agent());
-        let best = best.or_else(|| recent.iter().find(|it| !it.have_expired()))?;
-
-        self.mark_tried(place, best);
-        Some(best.clone())
-    }
-
-    /// Returns true once if the latest job has an ssh-agent that no reconnection has tried.
-    pub fn take_new_agent(&self, place: &Place) -> bool {
-        let recent = self.list(place);
-        recent
-            .first()
-            .is_some_and(|it| it.have_agent() && self.mark_tried(place, it))
-    }
-
-    fn list(&self, place: &Place) -> Vec<Credentials> {
-        let all = self.0.lock();
-        all.get(place)
-            .into_iter()
-            .flatten()
-            .map(|it| it.0.clone())
-            .collect()
-    }
-
-    /// Returns whether they were untried.
-    fn mark_tried(&self, place: &Place, credentials: &Credentials) -> bool {
-        let mut all = self.0.lock();
-        let entry = all
-            .get_mut(place)
-            .into_iter()
-            .flatten()
-            .find(|it| it.0 == *credentials);
-        entry.is_some_and(|(_, is_tried)| !std::mem::replace(is_tried, true))
+        best.or_else(|| recent.iter().find(|it| !it.have_expired()))
+            .cloned()
     }
 }
 
@@ -139,14 +110,11 @@ mod tests {
 
         recent.note(&place, &morning.2);
         recent.note(&place, &noon.2);
-        assert!(recent.take_new_agent(&place) && !recent.take_new_agent(&place));
         recent.note(&place, &[b"PATH=/bin".to_vec()]);
         assert_eq!(recent.choose(&place), Some(Credentials::of(&noon.2)));
 
         std::fs::remove_file(&noon.1).unwrap();
         assert_eq!(recent.choose(&place), Some(Credentials::of(&morning.2)));
-        recent.note(&place, &morning.2);
-        assert!(!recent.take_new_agent(&place));
     }
 
     #[test]
