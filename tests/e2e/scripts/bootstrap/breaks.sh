@@ -17,6 +17,8 @@ has_no_ssh() { ! cat /proc/$(agent)/task/*/children | xargs -r ps -o stat= -p | 
 open_files() { for link in /proc/$(agent)/cwd /proc/$(agent)/task/*/fd/*; do readlink $link || :; done; }
 
 outlasts() {
+    # A late answer would cost a login.
+    export AFIELD_TEST_LONG_TIMERS=waking-ping
     mkdir -p project/old; cd project
     echo one > changed; echo two > replaced; echo three > old/moved; echo four > first
     look='test -w . && cat changed replaced */moved second && ls'

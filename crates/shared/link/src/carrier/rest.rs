@@ -4,10 +4,12 @@
 
 use std::time::Duration;
 
+use afield_linux::Timer;
+
 use super::{Carrier, CloseReason, Dial, HANDSHAKE_TIMEOUT, Inner, Shared};
 
 /// The wait for the answer to a waking ping: this time, and [`PROBE_ROUND_TRIPS`]. Too short a wait only costs a reconnection.
-const PROBE_TIME: Duration = Duration::from_millis(400);
+const PROBE_TIME: Timer = Timer::new("waking-ping", Duration::from_millis(400), Duration::ZERO);
 const PROBE_ROUND_TRIPS: u32 = 3;
 
 impl Carrier {
@@ -46,7 +48,7 @@ impl Carrier {
         shared.wake();
 
         let is_pending = |inner: &mut Inner| inner.is_connected() && inner.core.round_trip_count() == count;
-        let timeout = PROBE_TIME + PROBE_ROUND_TRIPS * round_trip;
+        let timeout = PROBE_TIME.get() + PROBE_ROUND_TRIPS * round_trip;
         let (mut inner, _) = shared
             .space_available
             .wait_timeout_while(shared.lock(), timeout, is_pending);
