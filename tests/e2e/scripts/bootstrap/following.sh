@@ -3,6 +3,8 @@
 set -ex
 export AFIELD_TEST_SHORT_TIMERS=settling,idle-descriptors AFIELD_LINK_GRACE_SECONDS=600
 top=$PWD
+# shellcheck disable=SC2034
+on_failure='tail -n 40 "$top/said" "$top/sshd.log" "$AFIELD_RUNTIME_DIR/agent.log"'
 # This saves the first upload.
 copy=afield/node-$(sha256sum < "$(command -v afield)" | cut -c 1-64)
 install -D "$(command -v afield)" "cache/$copy"
@@ -70,6 +72,88 @@ ssh_agents() {
     await eval 'afield nodes "$URL" | grep "afield node login"'
     log_in evening secret
     run true
+    finish_job
+    end_keys $keys
+}
+
+# Starts a job whose session needs the ssh-agent `morning`. Each later ssh creates `called`, and can be held.
+watch_logins() {
+    export AFIELD_TEST_PAUSE_POINTS=$top/points
+    cat > hook <<'END'
+: > "${0%/*}/called"
+if [[ -e ${0%/*}/pattern && "$SSH_AUTH_SOCK $*" = $(< "${0%/*}/pattern") ]]; then
+    mv "${0%/*}/pattern" "${0%/*}/held"
+    . "$HELPERS"; await not test -e "${0%/*}/held"
+fi
+END
+    sed -i '1r hook' ssh
+
+    mv key secret
+    log_in morning secret
+    start_job
+}
+
+# hold_ssh PATTERN: the next ssh whose socket and arguments match creates `held`, and waits until that is removed.
+hold_ssh() { echo "$1" > next; mv next pattern; }
+
+# Runs a job that joins the session while an ssh is held.
+run_past_held_ssh() {
+    afield pause-point hold agent-start
+    run true &
+    afield pause-point await agent-start
+    afield pause-point release agent-start
+    rm held
+    wait $!
+}
+
+during_rejected_login() {
+    watch_logins
+    hold_ssh '*BatchMode*'
+    end_keys $keys
+    cut_link
+    await test -e held
+
+    log_in noon secret
+    run_past_held_ssh
+    finish_job
+    end_keys $keys
+}
+
+during_second_choice() {
+    watch_logins
+    morning=$keys
+    log_in other
+    run true
+    hold_ssh '*/morning *BatchMode*'
+    cut_link
+    await test -e held
+
+    run_past_held_ssh
+    finish_job
+    end_keys $keys
+    end_keys $morning
+}
+
+before_barred_attempt() {
+    watch_logins
+    end_keys $keys
+    cut_link
+    await eval 'afield log | grep "afield node login"'
+    afield pause-point hold agent-reconnect
+    afield pause-point await agent-reconnect
+
+    # The agent knows the job's environment when it reads the changed configuration.
+    log_in noon secret
+    touch config
+    hold_ssh '* -G *'
+    run true &
+    await test -e held
+
+    rm called
+    afield pause-point release agent-reconnect
+    await test -e called
+    rm held
+    wait $!
     finish_job
     end_keys $keys
 }
@@ -190,9 +274,9 @@ disks() {
     await has_no_open_files
 
     # The session stays, in order to end a killed job's processes. The job has no child, which would outlive it.
-    afield run --stay --on "$URL" sh -c ': > alone; exec sleep 1001' < /dev/null &
+    afield run --stay --on "$URL" sh -c 'exec sleep 1001' < /dev/null &
     job=$!
-    await test -e alone
+    await pgrep -fx 'sleep 1001'
     run cat file
     touch "$top/offline"
     cut_link

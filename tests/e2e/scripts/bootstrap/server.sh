@@ -16,5 +16,10 @@ GlobalKnownHostsFile none
 LogLevel ERROR
 KexAlgorithms curve25519-sha256\n" > config
 printf "[$HOST]:$PORT $(cut -d ' ' -f 1-2 host.pub)\n" > known
-printf '#!/bin/sh\nexec /usr/bin/ssh -F %s/config "$@"\n' $PWD > ssh
+# A URL takes no options, and at idle priority other tests would starve its guests.
+cat > ssh <<END
+#!/bin/bash
+[[ \$* = *--limits* ]] || set -- "\${@/--own-account/--apart tests --limits=priority=normal --own-account}"
+exec /usr/bin/ssh -F $PWD/config "\$@"
+END
 chmod 755 ssh

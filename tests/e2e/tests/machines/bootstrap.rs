@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, modes, require, rounds, script};
+use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, modes, require, rounds, script, until};
 
 /// A test fixture with an OpenSSH server.
 struct Site {
@@ -55,8 +55,27 @@ fn take_break(scenario: &str) {
 
 #[test]
 fn a_session_follows_the_ssh_agent() {
+    follow_agents("ssh_agents");
+}
+
+#[test]
+fn a_new_ssh_agent_is_tried_after_the_login_under_way() {
+    follow_agents("during_rejected_login");
+}
+
+#[test]
+fn a_job_waits_for_the_login_with_an_earlier_ssh_agent() {
+    follow_agents("during_second_choice");
+}
+
+#[test]
+fn a_barred_reconnection_does_not_use_up_a_new_ssh_agent() {
+    follow_agents("before_barred_attempt");
+}
+
+fn follow_agents(scenario: &str) {
     require(&["ssh-agent", "ssh-add"]);
-    follow("ssh_agents");
+    follow(scenario);
 }
 
 #[test]
@@ -155,11 +174,14 @@ impl Site {
         };
         job.timeout = Duration::from_secs(600);
         let server = arena.start(&job);
-        let until = Instant::now() + Duration::from_secs(20);
-        while TcpStream::connect(&address).is_err() {
-            assert!(Instant::now() < until, "the server does not listen");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        until("the server to listen", || {
+            assert!(
+                server.is_alive(),
+                "sshd has ended: {:?}",
+                fs::read_to_string(&log)
+            );
+            TcpStream::connect(&address).ok()
+        });
         Self {
             url: format!("ssh://{address}"),
             arena,
@@ -584,11 +606,9 @@ fn cut(site: &Site) {
     for number in 1..=2 {
         let before = the_ssh(site).unwrap();
         before.kill();
-        let until = Instant::now() + Duration::from_secs(30);
-        while the_ssh(site).is_none_or(|ssh| ssh.pid == before.pid) {
-            assert!(Instant::now() < until, "there is no second login");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        until("another login", || {
+            the_ssh(site).filter(|ssh| ssh.pid != before.pid)
+        });
         site.write(&format!("go{number}"), "");
         job.until_output(&format!("went {number}"));
     }

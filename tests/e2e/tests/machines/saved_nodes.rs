@@ -113,7 +113,8 @@ head -c 6M /dev/urandom >data; touch -d yesterday data; echo mine >n/own
 afield node add box ssh://box --options priority=normal
 afield run --stay --on box cksum data; await exceeds box 6000000
 says '^box .* MiB +0' afield nodes
-afield node set box cache=2M
+# Unlike a listing, a job waits for a slow login.
+afield node set box cache=2M; afield run --stay --on box true
 says '"cache_bytes_max": 2097152' afield nodes --json; if exceeds box 2097152; then exit 1; fi
 says '^cleared .*iB from' afield node clear box; test $(cached box) = 0
 
