@@ -263,9 +263,17 @@ fn handshake(tls: &mut Connection, mut socket: &TcpStream, deadline: Instant) ->
         socket.set_write_timeout(Some(remaining))?;
         if tls.wants_write() {
             send_pending(tls, socket).map_err(classify)?;
-        } else if tls.read_tls(&mut socket).map_err(classify)? == 0 {
-            return Err(SecureError::Closed);
-        } else if let Err(error) = tls.process_new_packets() {
+            continue;
+        }
+
+        match tls.read_tls(&mut socket) {
+            Ok(0) => return Err(SecureError::Closed),
+            Ok(_) => {}
+            // Even without a handler, a stop or a suspend interrupts a read that has a timeout; see signal(7).
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => return Err(classify(error)),
+        }
+        if let Err(error) = tls.process_new_packets() {
             // The alert gives the peer the reason, if it is still connected.
             let _ = send_pending(tls, socket);
             return Err(error.into());
