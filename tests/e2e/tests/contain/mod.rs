@@ -107,8 +107,18 @@ cases! {
     a_file_size_limit_spares_streams: Case::home(concat!("python3 - $AF <<'END'\n", include_str!("../../scripts/contain/size_limit.py"), "END")).tools(&["python3"]);
     inotify_has_the_announced_bytes: Case::guest("python3 -S event_sizes.py").file("event_sizes.py", script!("contain/event_sizes.py")).tools(&["python3"]);
     owners_stay_exact [every_account]: Case::guest("python3 -S owners.py").file("owners.py", script!("contain/owners.py")).tools(&["python3"]);
-    owners_in_a_user_namespace [every_account]: Case::guest("for map in -r -c ''; do unshare -U $map stat -c %u:%g /etc/passwd .; done").tools(&["unshare"]);
     process_substitution: Case::home("$AF bash -c 'seq 100000 > >(sleep 0.3; gzip -n > a.gz; echo done)' | cat; zcat a.gz | cksum").tools(&["bash", "gzip"]);
+}
+
+#[test]
+fn owners_are_translated_for_a_user_namespace() {
+    let case =
+        Case::guest("for map in -r -c ''; do unshare -U $map stat -c %u:%g /etc/passwd . || exit; done");
+    afield_e2e::check(
+        "user_namespace",
+        &case.tools(&["unshare"]),
+        Mode::EMBEDDED_NO_SUBIDS,
+    );
 }
 
 fn keys_and_job_control_reach_it(mode: Mode) {

@@ -135,30 +135,26 @@ fn secrets(arena: &mut Arena) {
     arena.shorten_timer("recent-changes");
     arena.start_node();
     arena.prepare(
-        "umask 022; mkdir -p open keys; for f in open/{100..159}; do echo text > $f; done
-        echo canary-hidden > open/.env; echo plain-neighbour > open/150a
+        "umask 022; mkdir open keys; for f in open/{100..179}; do echo text > $f; done
+        echo secret-hidden > open/.env; echo plain-neighbour | tee open/1{2,4,6}0a
         umask 077; mkdir closed .ssh; for f in closed/{100..399}; do echo text > $f; done
-        echo canary-private | tee open/150b keys/key .ssh/key",
+        echo secret-private | tee open/1{2,4,6}0b keys/key; echo secret-key > .ssh/key",
     );
     std::thread::sleep(SOON_SETTLED);
-
-    let script = "cat open/???; ls keys; cat closed/*; ls .ssh";
-    let (count, explained) = count_misses(arena, &["sh", "-ec", script]);
-    // Without prefetching, each file in `closed` costs at least one.
-    eprintln!("COUNT {count}");
-    assert!(count < 300, "{:#}", explained["all"]);
-
     let is_cached = |text| {
-        let search = Command::new("grep")
-            .args(["-rqsF", text])
-            .arg(arena.node_cache())
-            .status();
-        search.unwrap().success()
+        let mut search = Command::new("grep");
+        search.args(["-rqsF", text]).arg(arena.node_cache());
+        search.status().unwrap().success()
     };
-    until("the plain neighbour", || {
-        is_cached("plain-neighbour").then_some(())
-    });
-    assert!(!is_cached("canary"));
+
+    count_misses(arena, &["sh", "-ec", "cat open/???; ls keys"]);
+    until("a plain neighbour", || is_cached("plain-neighbour").then_some(()));
+    assert!(!is_cached("secret-"));
+
+    // Without prefetching, each of these 300 private files costs at least one round trip.
+    let (count, explained) = count_misses(arena, &["sh", "-ec", "cat closed/*; ls .ssh"]);
+    assert!(count <= 150, "{:#}", explained["all"]);
+    assert!(!is_cached("secret-key"));
 }
 
 fn new_files(arena: &mut Arena) {
