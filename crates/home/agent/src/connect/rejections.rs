@@ -18,7 +18,7 @@ const REJECTED_MAX: usize = 64;
 
 pub(crate) struct Rejections {
     runtime: RuntimeDir,
-    /// What each node has rejected since its last successful login, newest first.
+    /// The credentials that each node has rejected since its last successful login, newest first.
     places: Mutex<HashMap<Place, Vec<Credentials>>>,
 }
 
