@@ -1,6 +1,6 @@
 //! Read-ahead for files that are read sequentially, or through page faults.
 //!
-//! Most chunks around a page fault are needed soon, and cost less than a round trip for each. At 20 Mbit/s and 30 ms, a first
+//! Fetching the chunks around a page fault costs less than a round trip for each that is needed. At 20 Mbit/s and 30 ms, a first
 //! `cargo test` that reads ahead only sequentially sends a ninth less, but waits twice as often and takes a quarter longer.
 
 use std::collections::{BTreeSet, HashSet};
