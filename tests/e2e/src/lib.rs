@@ -31,6 +31,7 @@
 //! | `AFIELD_TEST_NO_FANOTIFY` | passed to afield: watch files with inotify, as on btrfs before Linux 6.8 |
 //! | `AFIELD_TEST_NO_KILLABLE_WAIT` | passed to afield: intercept calls as before Linux 5.19 |
 //! | `AFIELD_TEST_SMALL_LIMITS` | passed to afield: make caches, tables and windows tiny |
+//! | `AFIELD_TEST_STALLS` | passed to afield: stall threads at random, to find races |
 //! | `AFIELD_PTRACE_SCOPE` | passed to afield: the value assumed for `kernel.yama.ptrace_scope` |
 //!
 //! [`afield_runner`] has further variables.

@@ -10,5 +10,6 @@ use crate::command;
 #[unsafe(no_mangle)]
 extern "C" fn main(_count: c_int, _arguments: *const *const c_char) -> c_int {
     afield_proto::panic::exit_on_panic();
+    afield_sync::set_up_stalls();
     afield_pause_points::set_up().unwrap_or_else(command::main).into()
 }

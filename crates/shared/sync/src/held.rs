@@ -21,6 +21,7 @@ mod checked {
 
     use super::Conflicts;
     use crate::rank::NAMES;
+    use crate::stalls;
 
     /// More locks than a thread ever holds, apart from those of one rank. Any further ones are checked, but not recorded.
     const DEPTH_MAX: usize = 16;
@@ -43,6 +44,8 @@ mod checked {
         #[track_caller]
         pub(crate) fn new(position: usize, conflicts: Conflicts) -> Self {
             let taken_at = Location::caller();
+            stalls::visit(taken_at, false);
+
             let first_conflict = match conflicts {
                 Conflicts::SameOrLater => position,
                 Conflicts::Later => position + 1,
@@ -66,8 +69,11 @@ mod checked {
 
     impl Drop for Held {
         fn drop(&mut self) {
-            if let Some(index) = self.0 {
-                ENTRIES.with(|entries| entries[index].set(None));
+            if let Some(entry) = self
+                .0
+                .and_then(|index| ENTRIES.with(|entries| entries[index].take()))
+            {
+                stalls::visit(entry.taken_at, true);
             }
         }
     }

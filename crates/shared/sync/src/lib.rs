@@ -13,6 +13,7 @@ pub mod mpsc;
 mod mutex;
 pub mod rank;
 mod rw_lock;
+mod stalls;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use std::sync::atomic::{Ordering, fence};
 
 pub use mutex::{Condvar, Mutex, MutexGuard};
 pub use rw_lock::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+pub use stalls::set_up_stalls;
 
 /// Removes all locks from the calling thread's record. A forked child calls this if it never releases the parent's locks.
 pub fn forget_held_locks() {
