@@ -117,8 +117,8 @@ impl TracerQueue for Handle {
     }
 
     fn correct_here(&self, tid: Pid, correction: Correction, reply: Vec<u8>) {
-        match self.context.guests.member(tid) {
-            Some(_) => self.members.correct_here(tid, correction, reply),
+        match self.members.target(tid) {
+            Some(target) => self.members.correct_here(target, correction, reply),
             None => self.order(TracerCommand::Correct {
                 tid,
                 correction,

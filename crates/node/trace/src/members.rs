@@ -5,16 +5,17 @@
 //! the reply is sent without.
 //!
 //! Attaching blocks while the process is in `execve`, which may be waiting for that very reply. So each thread has its own worker, and a
-//! watchdog sends the replies of blocked workers. Such a process then stops just after its `execve`.
+//! watchdog sends the replies of blocked workers. Such a process then stops just after its `execve`. Attaching also blocks while another
+//! worker attaches to the same process, and the watchdog must not take that for an `execve`.
 //!
 //! Without subordinate IDs, a compiler stops for each system header. So a FUSE reader that may block acts as the worker itself, the
-//! stops of different threads share no lock, and they wake neither the watchdog nor the tracer one by one.
+//! stops of different processes share no lock, and they wake neither the watchdog nor the tracer one by one.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use afield_context::tracer::Correction;
@@ -33,7 +34,7 @@ use crate::{Order, log_failure, restarts};
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of workers that wait for work.
 const IDLE_MAX: usize = 16;
-/// The number of tables of stops. Each is locked while one of its threads is detached from.
+/// The number of tables of stops. All threads of a process are in the same one, which is locked while one of them is detached from.
 const SHARDS: usize = 64;
 
 /// Lets the thread's call proceed. The argument tells whether the thread will stop at its end.
@@ -56,18 +57,73 @@ pub(crate) struct MemberStops {
 #[derive(Default)]
 struct Workers {
     /// The threads that await a worker.
-    queue: VecDeque<Pid>,
+    queue: VecDeque<Target>,
     /// The number of workers that have no thread, and for which none is queued.
     idle: usize,
     has_watchdog: bool,
 }
 
-#[derive(Default)]
+/// A thread that is to stop, and its process.
+#[derive(Clone, Copy)]
+pub(crate) struct Target {
+    pub tid: Pid,
+    pub process: Pid,
+}
+
 struct Stop {
+    process: Pid,
     fixup: Fixup,
     /// Empty once the thread may proceed.
     releases: Vec<Release>,
-    worker: Option<Pid>,
+    attachment: Arc<Attachment>,
+}
+
+/// The progress of a worker in attaching to its thread. It changes without a lock, so that a worker sleeps only in `ptrace` meanwhile.
+#[derive(Default)]
+struct Attachment(AtomicU32);
+
+impl Attachment {
+    const DONE: u32 = u32::MAX;
+
+    fn attach(&self, tid: Pid) -> io::Result<()> {
+        self.0.store(Pid::current_thread().get(), Ordering::SeqCst);
+        let result = ptrace::seize(tid, libc::PTRACE_O_TRACEEXEC);
+        self.0.store(Self::DONE, Ordering::SeqCst);
+        result
+    }
+
+    fn progress(&self) -> u32 {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    /// Returns the worker while it is attaching.
+    fn worker(&self) -> Option<Pid> {
+        Some(Pid::new(self.progress())).filter(|worker| ![0, Self::DONE].contains(&worker.get()))
+    }
+}
+
+/// Takes the releases of the threads whose workers wait for an `execve`.
+///
+/// That is the case if all workers that are attaching to a process sleep, since none of them can then be what the others wait for.
+fn take_blocked(stops: &mut HashMap<Pid, Stop>) -> Vec<Release> {
+    let progress = || Vec::from_iter(stops.values().map(|stop| stop.attachment.progress()));
+    let (before, mut sleeping, mut busy) = (progress(), Vec::new(), Vec::new());
+    for (tid, stop) in stops.iter() {
+        match stop.attachment.worker().map(process::state) {
+            Some(Some(b'S')) => sleeping.push(*tid),
+            Some(_) => busy.push(stop.process),
+            None => {}
+        }
+    }
+    if progress() != before {
+        return Vec::new();
+    }
+
+    stops
+        .iter_mut()
+        .filter(|(tid, stop)| sleeping.contains(tid) && !busy.contains(&stop.process))
+        .flat_map(|(_, stop)| std::mem::take(&mut stop.releases))
+        .collect()
 }
 
 fn sending(reply: Vec<u8>) -> Release {
@@ -150,11 +206,15 @@ impl MemberStops {
     }
 
     /// Like [`Order::Correct`], but the calling thread is the worker.
-    pub fn correct_here(self: &Arc<Self>, tid: Pid, correction: Correction, reply: Vec<u8>) {
-        if self.add(tid, |fixup| fixup.correction = Some(correction), sending(reply)) {
+    pub fn correct_here(self: &Arc<Self>, target: Target, correction: Correction, reply: Vec<u8>) {
+        if self.add(
+            target,
+            |fixup| fixup.correction = Some(correction),
+            sending(reply),
+        ) {
             match self.wake_watchdog() {
-                Ok(()) => self.attend(tid),
-                Err(error) => self.give_up(tid, &error),
+                Ok(()) => self.attend(target),
+                Err(error) => self.give_up(target, &error),
             }
         }
     }
@@ -164,24 +224,39 @@ impl MemberStops {
         self.is_watched.load(Ordering::SeqCst)
     }
 
+    /// Returns `None` unless the thread is a member.
+    pub fn target(&self, tid: Pid) -> Option<Target> {
+        let process = self.context.guests.member(tid)?.pids[0];
+        Some(Target { tid, process })
+    }
+
     fn stop(self: &Arc<Self>, tid: Pid, plan: impl FnOnce(&mut Fixup), release: Release) {
-        if self.add(tid, plan, release)
-            && let Err(error) = self.wake_watchdog().and_then(|()| self.assign(tid))
+        let Some(target) = self.target(tid) else {
+            return release(&self.context, false);
+        };
+
+        if self.add(target, plan, release)
+            && let Err(error) = self.wake_watchdog().and_then(|()| self.assign(target))
         {
-            self.give_up(tid, &error);
+            self.give_up(target, &error);
         }
     }
 
-    fn shard(&self, tid: Pid) -> MutexGuard<'_, HashMap<Pid, Stop>> {
-        self.shards[tid.get() as usize % SHARDS].lock()
+    fn shard(&self, target: Target) -> MutexGuard<'_, HashMap<Pid, Stop>> {
+        self.shards[target.process.get() as usize % SHARDS].lock()
     }
 
     /// Records what is to be done at a thread's stop. Returns true if the thread needs a worker.
-    fn add(&self, tid: Pid, plan: impl FnOnce(&mut Fixup), release: Release) -> bool {
-        let mut stops = self.shard(tid);
-        let entry = stops.entry(tid);
+    fn add(&self, target: Target, plan: impl FnOnce(&mut Fixup), release: Release) -> bool {
+        let mut stops = self.shard(target);
+        let entry = stops.entry(target.tid);
         let is_new = matches!(entry, Entry::Vacant(_));
-        let stop = entry.or_default();
+        let stop = entry.or_insert_with(|| Stop {
+            process: target.process,
+            fixup: Fixup::default(),
+            releases: Vec::new(),
+            attachment: Arc::default(),
+        });
         plan(&mut stop.fixup);
 
         // One call can make several requests.
@@ -194,10 +269,10 @@ impl MemberStops {
         is_new
     }
 
-    fn give_up(&self, tid: Pid, error: &io::Error) {
+    fn give_up(&self, target @ Target { tid, .. }: Target, error: &io::Error) {
         tracing::warn!("killing thread {tid}, for which no worker can be started: {error}");
         log_failure(tid, "killing", afield_linux::process::kill(tid, libc::SIGKILL));
-        self.release(tid, false);
+        self.release(target, false);
     }
 
     fn start(self: &Arc<Self>, name: &str, body: fn(&Self)) -> io::Result<()> {
@@ -205,14 +280,14 @@ impl MemberStops {
         threads::start(name, move || body(&stops))
     }
 
-    fn assign(self: &Arc<Self>, tid: Pid) -> io::Result<()> {
+    fn assign(self: &Arc<Self>, target: Target) -> io::Result<()> {
         let mut workers = self.workers.lock();
         match workers.idle.checked_sub(1) {
             Some(idle) => workers.idle = idle,
             None => self.start("member stops", Self::work)?,
         }
 
-        workers.queue.push_back(tid);
+        workers.queue.push_back(target);
         drop(workers);
         self.has_work.notify_one();
         Ok(())
@@ -239,8 +314,8 @@ impl MemberStops {
         condition.wait_while(self.workers.lock(), waits)
     }
 
-    fn release(&self, tid: Pid, stops: bool) {
-        let releases = match (self.shard(tid), stops) {
+    fn release(&self, target @ Target { tid, .. }: Target, stops: bool) {
+        let releases = match (self.shard(target), stops) {
             (mut shard, true) => shard.get_mut(&tid).map(|stop| std::mem::take(&mut stop.releases)),
             (mut shard, false) => shard.remove(&tid).map(|stop| stop.releases),
         };
@@ -260,13 +335,9 @@ impl MemberStops {
             is_needed = false;
             let mut releases = Vec::new();
             for shard in &self.shards {
-                // With the lock held, a worker that sleeps is either attaching or has done so.
-                for stop in shard.lock().values_mut().filter(|stop| !stop.releases.is_empty()) {
-                    match stop.worker.and_then(process::state) {
-                        Some(b'S') => releases.append(&mut stop.releases),
-                        _ => is_needed = true,
-                    }
-                }
+                let mut stops = shard.lock();
+                releases.append(&mut take_blocked(&mut stops));
+                is_needed |= stops.values().any(|stop| !stop.releases.is_empty());
             }
             releases
                 .into_iter()
@@ -277,11 +348,11 @@ impl MemberStops {
     fn work(&self) {
         loop {
             let mut workers = self.wait(&self.has_work, |workers| workers.queue.is_empty());
-            let Some(tid) = workers.queue.pop_front() else {
+            let Some(target) = workers.queue.pop_front() else {
                 return;
             };
             drop(workers);
-            self.attend(tid);
+            self.attend(target);
 
             let mut workers = self.workers.lock();
             if workers.idle >= IDLE_MAX {
@@ -292,35 +363,37 @@ impl MemberStops {
     }
 
     /// Takes a thread through its stop. Afterwards, the calling thread has no tracee.
-    fn attend(&self, tid: Pid) {
-        let worker = Some(Pid::current_thread());
-        self.shard(tid).entry(tid).and_modify(|stop| stop.worker = worker);
-        if ptrace::seize(tid, libc::PTRACE_O_TRACEEXEC).is_err() {
-            return self.release(tid, false);
+    fn attend(&self, target @ Target { tid, .. }: Target) {
+        let attachment = self
+            .shard(target)
+            .get(&tid)
+            .map(|stop| Arc::clone(&stop.attachment));
+        if attachment.is_none_or(|attachment| attachment.attach(tid).is_err()) {
+            return self.release(target, false);
         }
 
         // A request fails only if the thread has been killed or has executed a program, and either is reported next.
         log_failure(tid, "stopping a contained thread", ptrace::interrupt(tid));
-        self.release(tid, true);
+        self.release(target, true);
         loop {
-            match self.follow(tid) {
+            match self.follow(target) {
                 Ok(true) => return,
                 Ok(false) => break,
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
                 Err(error) => break log_failure(tid, "following a contained thread", Err(error)),
             }
         }
-        self.release(tid, false);
+        self.release(target, false);
     }
 
     /// Waits for the thread to stop, corrects its result and detaches. Returns false if it has ended instead.
-    fn follow(&self, tid: Pid) -> io::Result<bool> {
+    fn follow(&self, target @ Target { tid, .. }: Target) -> io::Result<bool> {
         let event = ptrace::wait_any()?;
         if !libc::WIFSTOPPED(event.status) {
             return Ok(false);
         }
 
-        let fixup = (self.shard(tid).get_mut(&tid)).map(|stop| std::mem::take(&mut stop.fixup));
+        let fixup = (self.shard(target).get_mut(&tid)).map(|stop| std::mem::take(&mut stop.fixup));
         if let Some((fixup, member)) = fixup.zip(self.context.guests.member(event.tid)) {
             let thread = GuestThread {
                 tid: event.tid,
@@ -331,11 +404,11 @@ impl MemberStops {
 
         // The thread's next request must not find this stop. One that has found it has announced its invalidation before.
         let is_invalidating = || self.is_invalidating.load(Ordering::SeqCst);
-        let mut stops = self.shard(tid);
+        let mut stops = self.shard(target);
         while is_invalidating() {
             drop(stops);
             drop(self.wait(&self.invalidated, |_| is_invalidating()));
-            stops = self.shard(tid);
+            stops = self.shard(target);
         }
 
         let is_signal = event.status >> 16 == 0;
