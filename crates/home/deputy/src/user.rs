@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use afield_rerun::EffectJournal;
 use afield_sync::{Mutex, rank};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -17,9 +17,9 @@ use crate::signals::Signals;
 use crate::terminal::Terminal;
 use crate::workers::{Worker, Workers};
 
-/// How long the deputy keeps standard error open after the guest closes it. The guest may have died, in which
-/// case the deputy still has to print the cause once the agent reports it.
-const STDERR_LINGER: Duration = Duration::from_millis(100);
+/// How long the deputy keeps standard error open after a running guest closes it. Many programs do that just before
+/// they exit, and the deputy may then still have a notice to print.
+const STDERR_LINGER: Timer = Timer::new("stderr-linger", Duration::from_millis(100), Duration::ZERO);
 /// Likewise for a contained job, whose init must first report that the first process has ended.
 pub(crate) const CONTAINED_STDERR_LINGER: Duration = Duration::from_secs(2);
 
@@ -61,7 +61,7 @@ impl User {
             root,
             terminal,
             closed_stderr: Mutex::default(),
-            stderr_linger: Mutex::new(STDERR_LINGER),
+            stderr_linger: Mutex::new(STDERR_LINGER.get()),
             delayed_notice: Mutex::default(),
             open_files: Arc::clone(open_files),
             signals: Arc::clone(signals),
@@ -81,12 +81,17 @@ impl User {
         *self.stderr_linger.lock() = time;
     }
 
-    /// Delays closing the guest's standard error; other files are not delayed. If the
-    /// guest has died, the deputy can then still print the cause.
-    pub(crate) fn keep_if_stderr(&self, handle: u64, file: &Arc<OwnedFd>) {
-        if self.stderr() == Some(handle) {
-            *self.closed_stderr.lock() = Some((Instant::now(), Arc::clone(file)));
+    /// Delays closing the guest's standard error; other files are not delayed. If the guest is exiting, it stays open
+    /// until the deputy's own exit, because the report of the cause may take any time.
+    pub(crate) fn keep_if_stderr(&self, handle: u64, file: &Arc<OwnedFd>, is_exiting: bool) {
+        if self.stderr() != Some(handle) {
+            return;
         }
+
+        if is_exiting {
+            self.set_stderr_linger(Duration::MAX);
+        }
+        *self.closed_stderr.lock() = Some((Instant::now(), Arc::clone(file)));
     }
 
     /// Returns the time left until the deputy closes standard error, or closes it if the time is up. The

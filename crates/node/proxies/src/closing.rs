@@ -164,8 +164,13 @@ fn close(
     }
     let handles = &proxies.handles;
     if !handles.is_seekable(handle) || !handles.mapped.keeps(handle, inode, GuestThread { tid, pid }) {
-        let send = || Operation::new(HandleOp::Close, handle).send(proxies, pid, 0);
-        match is_exiting(tid) {
+        let is_exiting = is_exiting(tid);
+        let operation = Operation {
+            argument: is_exiting.into(),
+            ..Operation::new(HandleOp::Close, handle)
+        };
+        let send = || operation.send(proxies, pid, 0);
+        match is_exiting {
             true => proxies.context.writer.holding(send)?,
             false => send()?,
         }

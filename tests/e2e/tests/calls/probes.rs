@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use afield_abi::syscalls::{self, Class};
-use afield_e2e::{Arena, Job, Mode, Outcome, modes, require};
+use afield_e2e::{Arena, Job, Mode, Outcome, modes, require, until};
 
 modes! {
     refused in every_refused_call_fails_as_the_table_says;
     tools in tools_report_unsupported_calls;
     odd in odd_forks_are_refused;
     named in refused_calls_are_named_if_the_job_fails;
+    named_late in refused_calls_are_named_after_a_slow_exit;
 }
 
 fn run_verbosely(arena: &Arena, words: &[String]) -> Outcome {
@@ -232,5 +233,36 @@ fn named(mode: Mode) {
     ] {
         assert_eq!(notices(&["--stay"], &script), "", "{script}");
     }
+    arena.expect_clean();
+}
+
+/// The guest's standard error is closed long before home learns of the failure.
+fn named_late(mode: Mode) {
+    require(&["cc"]);
+    let mut arena = Arena::with_pause_points(mode);
+    arena.shorten_timer("stderr-linger");
+    arena.start_node();
+    arena.install_program("namespaces");
+    let program = arena.bin().join("namespaces").display().to_string();
+    let mut job = arena.afield_script(&format!("{program} clone; : >failed; read line <gate; exit 3"));
+    job.arguments.insert(2, "--stay".into());
+    arena.prepare("mkfifo gate");
+
+    let job = arena.start(&job);
+    until("the call has failed", || {
+        arena.work().join("failed").exists().then_some(())
+    });
+    let hold = arena.hold("session-exit");
+    arena.prepare("echo >gate");
+    arena.until_held(&hold);
+    arena.release(hold);
+
+    let outcome = job.wait();
+    outcome.expect_exit(3);
+    let message = outcome.message();
+    assert!(
+        message.contains("the job failed after afield refused clone"),
+        "{message}"
+    );
     arena.expect_clean();
 }

@@ -38,7 +38,8 @@ impl Deputy {
         if op == HandleOp::Close {
             if let Some(handle) = self.open_files.close(number) {
                 self.retained.retain(number, &handle.file);
-                self.user.keep_if_stderr(number, &handle.file);
+                let is_exiting = header.argument.get() != 0;
+                self.user.keep_if_stderr(number, &handle.file, is_exiting);
                 super::close::close(&self.workers, handle);
             }
             return Ok(());

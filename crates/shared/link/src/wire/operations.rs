@@ -34,7 +34,7 @@ pub enum HandleOp {
     /// with the mount ID at [`STAT_MOUNT`](crate::identity::STAT_MOUNT).
     Stat = 6,
     /// Close the deputy's descriptor for an open file, because the guest has closed its last descriptor for
-    /// that file. Home does not reply.
+    /// that file. `argument` is 1 if the guest is exiting, and otherwise 0. Home does not reply.
     Close = 7,
     /// Set the status flags of the deputy's open file to `argument` with `fcntl(F_SETFL)`. `offset` holds the
     /// guest's descriptor number, which is needed for `O_ASYNC` signals. The request's data, if any, is an 8-byte mask
