@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_link::frame::Frame;
+use afield_linux::Timer;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::termios::{LocalModes, tcgetattr, tcgetpgrp, tcgetwinsize};
@@ -16,7 +17,7 @@ use rustix::termios::{LocalModes, tcgetattr, tcgetpgrp, tcgetwinsize};
 use crate::channel::{ChannelError, Incoming, Received};
 
 /// How long a step may take without being shown.
-pub const QUIET_TIME: Duration = Duration::from_secs(2);
+pub const QUIET_TIME: Timer = Timer::new("progress", Duration::from_secs(2), Duration::from_secs(1));
 
 /// The interval between updates.
 const PERIOD: Duration = Duration::from_millis(250);
@@ -74,7 +75,11 @@ impl Step {
 
     fn draw(&self) {
         let elapsed = self.began.elapsed();
-        let Some(text) = self.text.as_ref().filter(|_| elapsed >= QUIET_TIME && may_draw()) else {
+        let Some(text) = self
+            .text
+            .as_ref()
+            .filter(|_| elapsed >= QUIET_TIME.get() && may_draw())
+        else {
             return;
         };
 

@@ -1,3 +1,4 @@
+export AFIELD_TEST_SHORT_TIMERS=progress
 afield node add box me@box --options priority=normal
 afield run --on box --node-volume v sh -c 'echo data >v/file'
 mv bin/ssh bin/login

@@ -92,6 +92,9 @@ pub struct Arena {
     grace: &'static str,
     /// Variables for every process, at home and on the node.
     pub(crate) environment: Vec<(&'static str, &'static str)>,
+    /// The names of the product's timers that do not end.
+    long_timers: Vec<&'static str>,
+    short_timers: Vec<&'static str>,
     /// The CPU features to hide at home and on the node (`AFIELD_CPU_WITHOUT`).
     masked_features: Option<(&'static str, &'static str)>,
     watch: Watch,
@@ -140,6 +143,9 @@ impl Arena {
             more_nodes: Vec::new(),
             relay: None,
             neighbour: Mutex::default(),
+            // Otherwise a terminal would show more on a slow machine.
+            long_timers: vec!["progress"],
+            short_timers: Vec::new(),
             environment: Vec::new(),
             masked_features: None,
             grace: LINK_GRACE,
@@ -308,12 +314,12 @@ impl Arena {
 
     /// Shortens the product's timer of this name (`afield_linux::Timer`), in the processes that start from now on.
     pub fn shorten_timer(&mut self, name: &'static str) {
-        self.environment.push(("AFIELD_TEST_SHORT_TIMERS", name));
+        self.short_timers.push(name);
     }
 
     /// Keeps the product's timers with these comma-separated names from ending, unless they are also shortened.
     pub fn lengthen_timers(&mut self, names: &'static str) {
-        self.environment.push(("AFIELD_TEST_LONG_TIMERS", names));
+        self.long_timers.push(names);
     }
 
     /// Sets how many seconds home and the node wait for a broken link to reconnect.
@@ -507,6 +513,7 @@ impl Arena {
             "AFIELD_TEST_NO_FANOTIFY",
             "AFIELD_TEST_NO_KILLABLE_WAIT",
             "AFIELD_TEST_SMALL_LIMITS",
+            "AFIELD_TEST_STALLS",
         ] {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
@@ -525,6 +532,10 @@ impl Arena {
         command.envs(crate::is_contained().then_some(("CONTAINED", "1")));
         command.envs(self.is_shared().then_some(("AFIELD_TEST_PROJECT", &self.base)));
         command.envs(self.environment.iter().copied());
+        command.env("AFIELD_TEST_LONG_TIMERS", self.long_timers.join(","));
+        if !self.short_timers.is_empty() {
+            command.env("AFIELD_TEST_SHORT_TIMERS", self.short_timers.join(","));
+        }
         command.envs(job.environment.iter().map(|(name, value)| (name, value)));
         command
     }

@@ -15,6 +15,7 @@ modes! {
 
 fn start(mode: Mode, bytes_per_second: u64) -> Arena {
     let mut arena = Arena::with_node(mode);
+    arena.shorten_timer("progress");
     arena.start_slow_link(Duration::from_millis(1), Some(bytes_per_second));
     arena
 }

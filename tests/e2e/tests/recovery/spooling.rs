@@ -167,6 +167,7 @@ fn a_start_that_an_outage_delays_gets_the_current_clocks() {
 #[test]
 fn keys_and_reports_overtake_the_spool_but_commands_follow_it() {
     let mut arena = arena("");
+    arena.shorten_timer("progress");
     let open = |arena: &Arena, script| {
         let mut job = arena.afield_script(script);
         job.environment.push(("TERM".into(), "xterm".into()));

@@ -46,8 +46,10 @@ struct Entry {
     meter: Meter,
     backlog: Backlog,
     screen: Option<Screen>,
-    /// When the job was sent to the node, until that has executed its program.
-    starting_since: Option<Instant>,
+    /// When the job was sent to the node.
+    began: Instant,
+    /// Set until the node has executed the job's program.
+    is_starting: bool,
 }
 
 impl Entry {
@@ -57,7 +59,8 @@ impl Entry {
             pid: deputy.pid,
             meter: Meter::default(),
             backlog: Backlog::default(),
-            starting_since: screen.is_some().then(Instant::now),
+            began: Instant::now(),
+            is_starting: screen.is_some(),
             screen,
         }
     }
@@ -65,6 +68,11 @@ impl Entry {
     /// Returns what the job is waiting for, if that is worth showing. Call once in each period.
     fn describe(&mut self, spooled: Option<&Transfer>, backlog_bytes: u64, now: Instant) -> Option<String> {
         let is_behind = self.backlog.tick(backlog_bytes);
+        let elapsed = now.saturating_duration_since(self.began);
+        if elapsed < QUIET_TIME.get() {
+            return None;
+        }
+
         if let Some(transfer) = self.meter.transfer().or_else(|| spooled.cloned()) {
             let prefix = if spooled.is_some() { "catching up, " } else { "" };
             return Some(format!("{prefix}{transfer}"));
@@ -76,8 +84,8 @@ impl Entry {
             ));
         }
 
-        let elapsed = now.saturating_duration_since(self.starting_since?);
-        (elapsed >= QUIET_TIME).then(|| format!("starting the job ({} s)", elapsed.as_secs()))
+        self.is_starting
+            .then(|| format!("starting the job ({} s)", elapsed.as_secs()))
     }
 }
 
@@ -101,7 +109,7 @@ impl Transfers {
     /// Notes that the node has executed the program of `job`, or has failed to.
     pub(crate) fn end_start(&self, job: Pid) {
         if let Some(entry) = self.jobs.lock().get_mut(&job) {
-            entry.starting_since = None;
+            entry.is_starting = false;
             entry.screen.iter_mut().for_each(Screen::hide);
         }
     }
