@@ -146,7 +146,8 @@ a_file_that_is_replaced_during_the_wait_is_a_conflict() {
 
     sed -i s/old/edited/ file link; exec 4<&-
     equal "$(grep -c 'exited with 1 ' <&3)" 1
-    equal "$(cat file) $(job cat file)" 'edited new'
+    # The layer has the job's version under one of the names, since a write does not say which it has used.
+    equal "$(cat file link | xargs), $(job cat file link | sort | xargs)" 'edited edited, edited new'
 }
 
 read_only_directories_survive_a_kill() {
