@@ -132,6 +132,7 @@ impl Snapshots {
         atomic_file::replace(path, &snapshot.encode(), Options::PRIVATE)?;
 
         // A sync can take seconds. A rename after it would bring back a snapshot that has been reported and discarded meanwhile.
+        // If a power failure damages the file before the sync, the user gets a general warning instead.
         if let Some(file) = existing(File::open(path))? {
             file.sync_all()?;
         }
