@@ -45,6 +45,8 @@ macro_rules! points {
 }
 
 points! {
+    /// A node's welcome has arrived, and home has yet to begin the session.
+    AgentWelcome = "agent-welcome",
     /// A job's deputy is registered, and the node has yet to be asked to start its guest.
     AgentStart = "agent-start",
     /// The process for a job's first guest, or for one that moves here, has yet to be created.
@@ -75,6 +77,10 @@ points! {
     AgentExit = "agent-exit",
     /// The deputy has its guest's status, and has yet to exit.
     DeputyExit = "deputy-exit",
+    /// A deputy has closed its channel, and is still registered.
+    AgentRemove = "agent-remove",
+    /// A request has found such a deputy, and waits for its removal.
+    AgentAwaitRemoval = "agent-await-removal",
     /// A request to stop the agent has found only guests that are exiting, and waits for them.
     AgentStop = "agent-stop",
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require, until};
 use afield_e2e::{rounds, samples::PROJECT};
+use serde_json::json;
 
 modes! {
     kills in kills_at_random;
@@ -12,6 +13,7 @@ modes! {
     start_during_teardown in jobs_during_sandbox_teardown;
     node_loss_message in session_killed_under_children [basic];
     stops in agent_stopped_after_a_job;
+    is_unlisted in a_job_that_has_exited_is_not_listed;
     starts in job_killed_while_it_starts;
     exits in job_killed_while_it_exits;
     changes in session_killed_while_files_change;
@@ -167,6 +169,26 @@ fn stops(mode: Mode) {
     arena.release(wait);
     stop.wait().expect_exit(0);
     assert!(arena.agent().is_none());
+    arena.expect_clean();
+}
+
+fn is_unlisted(mode: Mode) {
+    let mut arena = Arena::with_pause_points(mode);
+    arena.start_node();
+    let removal = arena.hold("agent-remove");
+    arena.run(&arena.afield_script("exit 4")).expect_exit(4);
+    arena.until_held(&removal);
+
+    let wait = arena.hold("agent-await-removal");
+    let ps = arena.start(&arena.afield(&["ps", "--json"]));
+    arena.until_held(&wait);
+    arena.release(removal);
+    until("the removal", || {
+        (arena.json(&["ps", "--json"]) == json!([])).then_some(())
+    });
+    arena.release(wait);
+
+    assert_eq!(ps.wait().output(), "[]\n");
     arena.expect_clean();
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::spawn;
+use afield_pause_points::PausePoint;
 use afield_proto::agents::{Management, is_among};
 use afield_proto::place::{NamedNode, Place, is_ssh};
 use afield_sync::{Mutex, rank};
@@ -13,7 +14,8 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::{Connections, MainRequest};
 use crate::options::{ConfigError, Loader, Options};
-use crate::session::SessionError;
+use crate::process::deputies::DeputyEntry;
+use crate::session::{Session, SessionError};
 
 /// How long a disconnection waits for the end of guests whose deputies have exited.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
@@ -83,7 +85,9 @@ impl Connections {
             Management::RetryLogin(places) => places.iter().for_each(|place| self.rejections.forget(place)),
             Management::Disconnect(nodes) => {
                 let is_selected = |place: &Place, name: &str| is_among(&nodes, place, name);
-                self.await_exits(is_selected);
+                self.await_removals(EXIT_TIME_MAX, |place, session, deputy| {
+                    is_selected(place, session.link.name()) && deputy.is_leaving()
+                });
                 self.disconnect_idle(is_selected);
             }
         }
@@ -103,24 +107,21 @@ impl Connections {
         Ok(in_use)
     }
 
-    /// Waits until the selected sessions have removed their exited deputies. A parent can learn of an exit before they do.
-    fn await_exits(&self, is_selected: impl Fn(&Place, &str) -> bool) {
-        let sessions = self.sessions.connected();
-        let deadline = Instant::now() + EXIT_TIME_MAX;
-        for (_, session) in sessions
-            .iter()
-            .filter(|(place, session)| is_selected(place, session.link.name()))
-        {
-            for deputy in session
-                .guests
-                .deputies()
-                .all()
-                .iter()
-                .filter(|deputy| deputy.is_leaving())
-            {
-                while session.guests.deputies().contains(deputy) && Instant::now() < deadline {
-                    std::thread::sleep(Duration::from_millis(5));
-                }
+    /// Waits until the sessions have removed the selected deputies, but no longer than `time_max`.
+    pub(crate) fn await_removals(
+        &self,
+        time_max: Duration,
+        is_selected: impl Fn(&Place, &Session, &DeputyEntry) -> bool,
+    ) {
+        let deadline = Instant::now() + time_max;
+        for (place, session) in self.sessions.connected() {
+            let mut deputies = session.guests.all_deputies();
+            deputies.retain(|deputy| is_selected(&place, &session, deputy));
+
+            let remains = |deputy| session.guests.deputies().contains(deputy);
+            while deputies.iter().any(remains) && Instant::now() < deadline {
+                PausePoint::AgentAwaitRemoval.reach();
+                std::thread::sleep(Duration::from_millis(1));
             }
         }
     }

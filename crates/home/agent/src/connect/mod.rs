@@ -31,6 +31,7 @@ use afield_hub::EventQueue;
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
+use afield_pause_points::PausePoint;
 use afield_proto::place::Place;
 use afield_sync::mpsc::{self, Sender, SyncSender};
 use afield_sync::{Mutex, rank};
@@ -370,6 +371,7 @@ impl Connections {
         embedded: Option<Pid>,
         view: &View,
     ) -> io::Result<Arc<Session>> {
+        PausePoint::AgentWelcome.reach();
         tracing::info!(node = name, its_name = connection.welcome.name, "session begins");
         let resources = Resources {
             runtime: self.options.runtime.clone(),

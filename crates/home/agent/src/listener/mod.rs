@@ -52,6 +52,9 @@ const CLIENTS_MAX: usize = 256;
 /// Maximum time that the agent, when asked to stop, waits for exiting guests to finish.
 const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// How long a request waits for the removal of deputies that have exited.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// Maximum time that `afield agent stop` waits for the agent's clients to release their resources. A
 /// program's locks, service registrations and queued messages are released shortly after it exits.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
@@ -174,6 +177,17 @@ impl Listener {
         mut incoming: Incoming,
         jailer: Option<Arc<Supervisor>>,
     ) -> Result<(), ChannelError> {
+        // A shell can run its next command before the agent has noticed the previous job's exit. Requests from within a job need not wait.
+        let is_from_job = match &request {
+            Request::Run(request) => request.supervisor.is_some(),
+            request => matches!(request, Request::ExitGate { .. }),
+        };
+        if !is_from_job {
+            self.connections.await_removals(REMOVAL_TIME_MAX, |_, _, deputy| {
+                deputy.phase().is_ending() && deputy.is_dead()
+            });
+        }
+
         match request {
             // A job has only one.
             Request::Journal => Ok(()),

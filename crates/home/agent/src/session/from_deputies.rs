@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use afield_link::frame::Kind;
 use afield_link::wire;
 use afield_linux::{Errno, Pid};
+use afield_pause_points::PausePoint;
 use afield_proto::channel::{ChannelError, Incoming, Received};
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_streams::table::{JobTerminal, canonical};
@@ -31,6 +32,7 @@ pub(crate) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
         Err(error) => return drop_deputy(&session.deaths, deputy, &error),
     };
     if received == Received::End {
+        PausePoint::AgentRemove.reach();
         return session.deaths.remove_dead(deputy);
     }
 

@@ -89,9 +89,6 @@ impl Session {
             let is_off = |it: &Shortcut| *it == Shortcut::WriteBehind || budget.disabled.contains(*it);
             budget.disabled = Shortcut::ALL.iter().copied().filter(is_off).collect();
         }
-        if keeps_writes {
-            link.node().keep_writes()?;
-        }
         let streams = Streams::new()?.buffering_inherited(embedded_pid.is_none() && !writers_wait);
         for source in streams.event_fds() {
             poller.add_streams(source)?;
@@ -106,6 +103,11 @@ impl Session {
             runtime,
             Peers::new(&sessions),
         ));
+        // A send fails if the link has already ended. The session must still begin, because only its readers learn why.
+        if keeps_writes {
+            guests.end_on_error(link.node().keep_writes());
+        }
+
         let reports = Arc::new(Reports::new(&link, &export, &guests, journal));
         let outages = Arc::new(Outages::new(&link, &export, &guests, &reports));
         let deaths = Arc::new(Deaths::new(
@@ -145,12 +147,11 @@ impl Session {
             coherence.set_notifier(move || drop(teller.try_flush_piggyback()));
         }
         if budget.disabled != Default::default() {
-            link.node().disable_shortcuts(budget.disabled)?;
+            guests.end_on_error(link.node().disable_shortcuts(budget.disabled));
         }
         // No request has been read yet, so these precede the reply for which the sandbox's init waits first.
-        files
-            .prefetch()
-            .for_mounts(&export.resources().directories, &mount_points)?;
+        let directories = &export.resources().directories;
+        guests.end_on_error(files.prefetch().for_mounts(directories, &mount_points));
 
         Ok(Self {
             link,

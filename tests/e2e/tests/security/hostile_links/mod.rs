@@ -31,7 +31,10 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let mut arena = Arena::new(EMBEDDED);
+        Self::in_arena(Arena::new(EMBEDDED))
+    }
+
+    fn in_arena(mut arena: Arena) -> Self {
         arena.set_grace("60");
         let address = free_address();
         arena.start_node_at(&address);

@@ -1,11 +1,11 @@
 //! Tests a home against misbehaving nodes.
 
 use std::io::{ErrorKind, Read as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_e2e::Running;
+use afield_e2e::{Arena, Running};
 use afield_link::carrier::Carrier;
 use afield_link::control::NODE_INTERFACE;
 use afield_link::frame::Kind;
@@ -19,7 +19,7 @@ use afield_link::wire::{self, HandleHeader, HandleOp, Welcome};
 use afield_linux::arch::Platform;
 
 use super::raw::{Raw, attacks, whole};
-use super::{BOUND, Scene, soon};
+use super::{BOUND, EMBEDDED, Scene, soon};
 
 /// A mock node that home trusts.
 struct MockNode {
@@ -47,6 +47,12 @@ impl MockNode {
     /// Accepts home's next connection, or returns `None` once the job has exited. Home may connect several
     /// times, because it retries if it loses the node before the job has started.
     fn accept(&self, job: &Running) -> Option<Raw> {
+        let secured = secure::accept(self.accept_plain(job)?, &self.identity, soon()).unwrap();
+        Some(Raw::new(SecureStream::new(secured).unwrap()))
+    }
+
+    /// Like [`Self::accept`], but stops before the TLS handshake.
+    fn accept_plain(&self, job: &Running) -> Option<TcpStream> {
         let until = soon();
         let mut socket = loop {
             match self.listener.accept() {
@@ -66,8 +72,7 @@ impl MockNode {
         socket.set_read_timeout(Some(BOUND)).unwrap();
         socket.read_exact(&mut [0; PREAMBLE_BYTES]).unwrap();
         Answer::Accepted.write(&mut socket).unwrap();
-        let secured = secure::accept(socket, &self.identity, soon()).unwrap();
-        Some(Raw::new(SecureStream::new(secured).unwrap()))
+        Some(socket)
     }
 
     /// Starts a job on the mock node.
@@ -129,6 +134,56 @@ fn break_the_links_rules() {
         );
         scene.step();
     }
+    scene.end();
+}
+
+/// Home's first messages cannot be sent, but the user needs the reason why the link has ended.
+#[test]
+fn break_a_rule_before_the_session_begins() {
+    let scene = Scene::in_arena(Arena::with_pause_points(EMBEDDED));
+    let played = MockNode::new(&scene);
+    let (why, attack) = attacks().swap_remove(0);
+
+    let job = played.job(&scene);
+    while let Some(raw) = played.accept(&job) {
+        let session = SessionId::random().unwrap();
+        raw.greet(Handshake::node_new(Limits::default(), session, Secret([7; 32])))
+            .unwrap();
+        let hold = scene.arena.hold("agent-welcome");
+        raw.send(&whole(0, Kind::Welcome, &welcome()));
+        scene.arena.until_held(&hold);
+        raw.send(&attack);
+        raw.expect_end(why);
+        scene.arena.release(hold);
+    }
+
+    let outcome = job.wait();
+    outcome.expect_exit(125);
+    let message = outcome.message();
+    assert!(
+        message.contains("is gone: ") && message.contains(why),
+        "{message}"
+    );
+    scene.end();
+}
+
+/// A stop interrupts a read that has a timeout, as does a laptop's suspend.
+#[test]
+fn answer_the_handshake_after_home_was_stopped() {
+    let scene = Scene::new();
+    let played = MockNode::new(&scene);
+    let job = played.job(&scene);
+    let socket = played.accept_plain(&job).expect("the job waits");
+    // Home has sent its first message, and waits for the answer.
+    socket.peek(&mut [0]).unwrap();
+
+    let agent = scene.arena.agent().expect("the agent runs");
+    agent.stop();
+    agent.resume();
+    let secured = secure::accept(socket, &played.identity, soon()).expect("home completes the handshake");
+
+    drop((secured, played));
+    job.wait().expect_exit(125);
     scene.end();
 }
 
