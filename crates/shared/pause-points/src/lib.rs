@@ -57,6 +57,8 @@ points! {
     SessionExecute = "session-execute",
     /// The guest has started, and its deputy does not serve it yet.
     DeputyStart = "deputy-start",
+    /// A deputy has answered a request to fork, and its child has yet to be registered.
+    AgentFork = "agent-fork",
 
     /// A contained job's first process is prepared, and init has yet to report that.
     InitSetup = "init-setup",

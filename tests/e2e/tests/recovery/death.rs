@@ -14,6 +14,7 @@ modes! {
     node_loss_message in session_killed_under_children [basic];
     stops in agent_stopped_after_a_job;
     is_unlisted in a_job_that_has_exited_is_not_listed;
+    forks in session_ends_during_a_fork;
     starts in job_killed_while_it_starts;
     exits in job_killed_while_it_exits;
     changes in session_killed_while_files_change;
@@ -189,6 +190,36 @@ fn is_unlisted(mode: Mode) {
     arena.release(wait);
 
     assert_eq!(ps.wait().output(), "[]\n");
+    arena.expect_clean();
+}
+
+/// The agent must not keep the job's output open for a child that never joins.
+fn forks(mode: Mode) {
+    let mut arena = Arena::with_pause_points(mode);
+    arena.start_node();
+    arena.prepare("mkfifo gate");
+    let mut job = arena.start(&arena.afield_script("echo begun; read line <gate; sleep 1000; exit"));
+    job.until_output("begun");
+
+    let fork = arena.hold("agent-fork");
+    arena.prepare("echo >gate");
+    arena.until_held(&fork);
+    let key = arena.fingerprint(arena.afield(&[]));
+    arena
+        .run(&arena.afield_at_node(&["trust", "revoke", &key]))
+        .expect_exit(0);
+    let node = arena.node_pid().unwrap();
+    until("the session's end", || {
+        arena
+            .watch()
+            .all()
+            .iter()
+            .all(|process| process.parent != node)
+            .then_some(())
+    });
+    arena.release(fork);
+
+    job.wait().expect_exit(125);
     arena.expect_clean();
 }
 

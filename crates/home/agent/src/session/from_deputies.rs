@@ -200,6 +200,7 @@ fn forked(
         return Ok(());
     };
 
+    PausePoint::AgentFork.reach();
     session
         .guests
         .streams()

@@ -142,6 +142,15 @@ impl Streams {
         }
     }
 
+    /// Releases all references once the session has ended. Some belong to no registered guest, such as those of a fork in progress.
+    pub fn release_all(&self) {
+        let mut known = self.table.lock();
+        known.entries.values_mut().for_each(|entry| entry.holders.clear());
+        for handle in Vec::from_iter(known.entries.keys().copied()) {
+            self.clear(&mut known, handle);
+        }
+    }
+
     fn replace(&self, holder: Holder, by: Option<Holder>) {
         let mut known = self.table.lock();
         let mut had = Vec::new();

@@ -91,6 +91,8 @@ impl Deaths {
         // are not registered yet and would wait forever.
         self.guests.pending().clear();
         self.guests.events().clear();
+        // A pipe's reader would otherwise wait for its end until the next session replaces this one.
+        self.guests.streams().release_all();
     }
 
     /// Notifies a deputy that the connection to its node has ended. The deputy's guest is therefore gone, or
