@@ -12,6 +12,7 @@
 //! writes pending.
 //!
 //! During an outage, a write for which the spool has capacity needs neither a current lease nor capacity in the window.
+//! A `close` that already waits for home when the node notices the outage keeps waiting, since home may still have an error for it.
 //!
 //! During a lease, `close` does not wait for home. Without a lease, it waits until the file's writes are
 //! confirmed. `fsync` always waits, as do writes with `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.

@@ -11,6 +11,9 @@ for _ in range(3):
     os.write(1, b"\n")
     os.fsync(1)
 
+# The leases for write-behind expire. If one did so just before the `close`, that would wait for home.
+time.sleep(0.4)
+
 prctl(15, f"{task} ready".encode())
 signal.sigwait([signal.SIGUSR1])
 for file in *files, 1:
