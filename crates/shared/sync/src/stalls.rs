@@ -42,7 +42,7 @@ pub(crate) fn visit(place: &Location<'_>, is_release: bool) {
 
     enabled_at.elapsed().hash(&mut hasher);
     let random = hasher.finish();
-    if random % (RARITY + u64::from(visits)) == 0 {
+    if random.is_multiple_of(RARITY + u64::from(visits)) {
         std::thread::sleep(Duration::from_millis(1 << ((random >> 32) % EXPONENTS)));
     }
 }
