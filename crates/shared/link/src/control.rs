@@ -107,7 +107,9 @@ pub trait Node {
     fn members(&self) -> Vec<(Pid, JobMembers)>;
     /// Finds the guests that share memory with any of `pids`, directly or through other guests. The result
     /// also includes each of `pids` that is a guest on this node.
-    #[at_least_once(timeout = "5s")]
+    ///
+    /// It has the timeout of a move's other steps, because its reply follows all the writes that guests have sent.
+    #[at_least_once(timeout = "30s")]
     #[later]
     fn sharers(&self, pids: Vec<Pid>) -> Sharers;
     /// Returns the files that the guests `pids` map shared, and that no guest on this node maps for writing.
