@@ -10,13 +10,19 @@ set -eo pipefail
 pinned=python3,semaphore_code,sh,grep
 spread() { SPREAD=1 AFIELD_STAY=$pinned AFIELD_GO=$pinned afield run --spread "$@"; }
 same() { "$@" > native; spread "$@" > spread; diff native spread >&2; [ -s native ]; }
-stop_node() { $AS_NODE kill -$(cat signal) $NODE2; await not grep -qs . /proc/$NODE2/cmdline; : > stopped; }
+# A killed daemon's sessions outlive it briefly, and so do their guests.
+stop_node() {
+    local signal=$(cat signal) processes=($NODE2 $(pgrep -P $NODE2))
+    $AS_NODE kill -$signal $NODE2
+    for pid in "${processes[@]}"; do await not grep -qs . /proc/$pid/cmdline; done
+    : > stopped
+}
 mkfifo signal stopped
 "#;
 
 fn run(needs: &[&'static str], script: &str) {
     let mode = Mode::TCP;
-    require(&["python3"]);
+    require(&["python3", "pgrep"]);
     require(needs);
 
     let mut arena = Arena::with_node(mode);
