@@ -106,6 +106,17 @@ fn welcome() -> Vec<u8> {
     wire::encode(&welcome).unwrap()
 }
 
+#[track_caller]
+fn expect_lost_node(job: Running, why: &str) {
+    let outcome = job.wait();
+    outcome.expect_exit(125);
+    let message = outcome.message();
+    assert!(
+        message.contains("is gone: ") && message.contains(why),
+        "{message}"
+    );
+}
+
 #[test]
 fn break_the_links_rules() {
     let mut scene = Scene::new();
@@ -125,13 +136,7 @@ fn break_the_links_rules() {
             raw.send(&attack);
             raw.expect_end(why);
         }
-        let outcome = job.wait();
-        outcome.expect_exit(125);
-        let message = outcome.message();
-        assert!(
-            message.contains("is gone: ") && message.contains(why),
-            "{message}"
-        );
+        expect_lost_node(job, why);
         scene.step();
     }
     scene.end();
@@ -157,13 +162,7 @@ fn break_a_rule_before_the_session_begins() {
         scene.arena.release(hold);
     }
 
-    let outcome = job.wait();
-    outcome.expect_exit(125);
-    let message = outcome.message();
-    assert!(
-        message.contains("is gone: ") && message.contains(why),
-        "{message}"
-    );
+    expect_lost_node(job, why);
     scene.end();
 }
 
