@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::Attributes;
 use afield_link::deferred::{SPARES_MAX, SPARES_MIN, Spares};
 use afield_link::post_op::PostOpAttributes;
+use afield_linux::Timer;
 
-const AGE_MAX: Duration = Duration::from_secs(1);
+const AGE_MAX: Timer = Timer::new("spare-inodes", Duration::from_secs(1), Duration::ZERO);
 
 /// The origin of spares that cannot be used. No inode has this ID.
 const NOWHERE: u64 = 0;
@@ -149,7 +150,7 @@ impl SpareInodes {
         if self
             .unused
             .front()
-            .is_none_or(|spare| now < spare.arrived + AGE_MAX)
+            .is_none_or(|spare| now < spare.arrived + AGE_MAX.get())
         {
             return false;
         }
@@ -212,10 +213,10 @@ mod tests {
         spares.received_first(1, &records(), (1, now));
         assert!(spares.take(1, now).spare.is_some());
 
-        let later = now + AGE_MAX;
+        let later = now + AGE_MAX.get();
         assert!(spares.expire((2, later)));
         spares.received_first(1, &records(), (2, later));
         assert!(spares.take(1, later).spare.is_none());
-        assert!(spares.expire((3, later + AGE_MAX)));
+        assert!(spares.expire((3, later + AGE_MAX.get())));
     }
 }

@@ -357,11 +357,12 @@ fn new_worktree(arena: &mut Arena) {
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
 }
 
-/// A job that makes a cache in each directory of a new worktree waits for little else. The bound leaves room for the spare inodes
-/// that expire while the machine stalls.
+/// A job that makes a cache in each directory of a new worktree waits for little else.
 fn caches_in_a_new_worktree(arena: &mut Arena) {
+    // The node has room for the first spare inodes of 64 directories. The wait that follows an expiry would halve that.
     const DIRECTORIES: u64 = 30;
     require(&["git"]);
+    arena.lengthen_timers("spare-inodes");
     arena.shorten_timer("recent-changes");
     arena.start_node();
     arena.prepare(&format!(
