@@ -250,9 +250,11 @@ fn package_metadata(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(
         "for p in all/p{10..59}; do mkdir -p $p $p.info; seq 6000 | tee $p/{1..4}.x > /dev/null; echo text > $p.info/about.x; done
-        chmod -R go+rX all; cat all/*/*.x > /dev/null",
+        chmod -R go+rX all",
     );
     std::thread::sleep(SOON_SETTLED);
+    // A file counts as used only if its atime is later than its ctime, which takes a tick of the kernel's clock.
+    arena.prepare("cat all/*/*.x > /dev/null");
 
     let script = "for p in $(seq 50); do read -r text < all/p$((10 + p * 17 % 50)).info/about.x; done";
     let (_, explained) = count_misses(arena, &["sh", "-ec", script]);
