@@ -129,7 +129,6 @@ const SETTLED: Duration = Duration::from_secs(3);
 /// The same under the short timer, which still counts whole seconds.
 const SOON_SETTLED: Duration = Duration::from_millis(1100);
 
-/// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
 /// A scan sends no hidden or private neighbour, unless the job shows that such files are ordinary.
 fn secrets(arena: &mut Arena) {
     arena.shorten_timer("recent-changes");
@@ -157,6 +156,7 @@ fn secrets(arena: &mut Arena) {
     assert!(!is_cached("secret-key"));
 }
 
+/// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
 fn new_files(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("mkdir new; for f in new/{1000..1999}; do echo text > $f; done");
