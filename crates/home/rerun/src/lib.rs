@@ -17,6 +17,13 @@
 //! A node that was presumed lost may reconnect. [`fence`] stops its late requests from reaching home's files.
 //! [`salvage`] saves the data that it stops after a deferred change has failed.
 
+// Each test needs its own process. A child of another test would hold its files open until `execve`.
+#[cfg(test)]
+#[macro_use(test)]
+extern crate afield_runner;
+#[cfg(test)]
+use afield_runner::main;
+
 pub mod calls;
 pub mod fence;
 pub mod files;

@@ -19,6 +19,13 @@
 //! A job controls the names and symbolic links in the tree, so no path is resolved through a symbolic link,
 //! either in the store or at home.
 
+// Each test needs its own process. A child of another test would hold its files open until `execve`.
+#[cfg(test)]
+#[macro_use(test)]
+extern crate afield_runner;
+#[cfg(test)]
+use afield_runner::main;
+
 mod diff;
 mod encrypted;
 pub mod files;
