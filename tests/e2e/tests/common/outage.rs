@@ -79,9 +79,32 @@ pub fn node_keeps(arena: &Arena, text: &str) -> bool {
         .success()
 }
 
+/// Returns the state letter of each thread of a process, as in `ps`. The result is empty if the process is gone.
+pub fn thread_states(pid: i32) -> String {
+    let state = |thread: fs::DirEntry| -> Option<char> {
+        let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
+        stat.rsplit_once(") ")?.1.chars().next()
+    };
+    let threads = fs::read_dir(format!("/proc/{pid}/task"));
+    threads
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(state)
+        .collect()
+}
+
+/// Kills an agent, and waits for its last thread. Its jobs can end while it still has its socket and its lock.
+pub fn kill_and_wait(agent: &Process) {
+    agent.kill();
+    until("the agent to exit", || {
+        matches!(thread_states(agent.pid).as_str(), "" | "Z").then_some(())
+    });
+}
+
 /// Kills the agent, whose `job` then fails. If home `restarts`, the next agent also has another identity.
 pub fn kill_agent(arena: &Arena, job: &Running, restarts: bool) {
-    kill_process(Pid::from_raw(arena.agent().unwrap().pid).unwrap(), Signal::KILL).unwrap();
+    kill_and_wait(&arena.agent().unwrap());
     until("the job's end", || (!job.is_alive()).then_some(()));
     if restarts {
         fs::remove_file(arena.runtime().join("incarnation")).unwrap();

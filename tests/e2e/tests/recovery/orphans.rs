@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use afield_e2e::{Arena, Ended, Job, Mode, Process, Running, modes, require, script};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::outage::{self, until_named};
+use crate::common::outage::{self, kill_and_wait, until_named};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,7 @@ fn reincarnation(mode: Mode) {
         job.until_output("ready");
         let session = session_of(&arena, job.pid());
         kill_process(Pid::from_raw(session.pid).unwrap(), Signal::STOP).unwrap();
-        arena.agent().expect("an agent").kill();
+        kill_and_wait(&arena.agent().expect("an agent"));
         // Leftovers are expected here, so check only the status.
         assert_eq!(job.wait().ended, Ended::Exit(125));
         arena.run(&arena.afield_script("exit 7")).expect_exit(7);
@@ -170,7 +170,7 @@ fn a_contained_orphan_ends_or_says_what_it_waits_for() {
     let jobs = [("stuck", "| cat"), ("exits", ""), ("partly", "")]
         .map(|(task, rest)| start_contained(&arena, task, rest));
     arena.stop_relay();
-    arena.agent().unwrap().kill();
+    kill_and_wait(&arena.agent().unwrap());
     for (_, pid) in &jobs {
         kill_process(*pid, Signal::USR1).unwrap();
     }

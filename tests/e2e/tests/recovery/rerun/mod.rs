@@ -8,6 +8,8 @@ use std::time::Duration;
 use afield_e2e::{Arena, Job, Mode, Outcome, Process, script, until};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::common::outage::{kill_and_wait, thread_states};
+
 const BOUND: Duration = Duration::from_secs(120);
 
 /// Shell functions for the program under test. `pause` waits until the test has injected its fault. It keeps
@@ -62,21 +64,6 @@ fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i
         .map(|session| session.pid)
 }
 
-/// Returns the state letter of each thread of a process, as in `ps`. The result is empty if the process is gone.
-fn thread_states(pid: i32) -> String {
-    let state = |thread: std::fs::DirEntry| -> Option<char> {
-        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
-        stat.rsplit_once(") ")?.1.chars().next()
-    };
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    threads
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(state)
-        .collect()
-}
-
 /// Injects `fault` by signalling the agent or the node process that serves home. `session` is the pid of the
 /// latter. Returns `Some(session)` if the signal was `SIGSTOP`, so that the caller can resume the process
 /// later.
@@ -86,11 +73,7 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
         Fault::Silence => signal(session, Signal::STOP),
         Fault::KillAgent => {
             if let Some(agent) = arena.agent() {
-                agent.kill();
-                // The agent's socket accepts connections until its threads have exited.
-                until("the agent to exit", || {
-                    matches!(thread_states(agent.pid).as_str(), "" | "Z").then_some(())
-                });
+                kill_and_wait(&agent);
             }
         }
     }
