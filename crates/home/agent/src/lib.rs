@@ -44,6 +44,7 @@ mod threads;
 use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
 use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,7 +56,8 @@ use afield_home_sys::{daemon, interrupt, signals};
 use afield_hub::Service;
 use afield_jobs::{Freezer, JobQueue};
 use afield_linux::{Pid, Timer};
-use afield_proto::runtime::RuntimeError;
+use afield_pause_points::PausePoint;
+use afield_proto::runtime::{RuntimeDir, RuntimeError};
 use afield_proto::runtime_lock::RuntimeLock;
 use afield_sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use thiserror::Error;
@@ -72,6 +74,9 @@ pub use options::{ConfigError, Grants, KnownNodes, Loader, Options, saved_hashes
 
 /// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval between attempts to take the runtime directory's lock.
+const LOCK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Lets tests shorten the default of `agent.idle_seconds_max`. Setting that would end resting sessions too.
 const DEFAULT_IDLE_TIME: Timer = Timer::new("idle-agent", Duration::MAX, Duration::from_secs(4));
@@ -139,15 +144,9 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         return Err(AgentError::Files(files));
     }
 
-    let lock_path = runtime.lock();
-    let taken = RuntimeLock::take(&runtime).map_err(failed(&lock_path.display().to_string()))?;
-    let Some(presence) = taken else {
-        // Another agent may be starting whose launcher has died. If so, use that agent.
-        if afield_proto::start::await_other(&runtime) {
-            afield_proto::start::report_ready();
-            return Ok(());
-        }
-        return Err(AgentError::Running(runtime.path().display().to_string()));
+    let Some(presence) = take_lock(&runtime)? else {
+        afield_proto::start::report_ready();
+        return Ok(());
     };
 
     Incarnation::become_next(runtime.path()).map_err(failed("the file with this home's incarnation"))?;
@@ -185,6 +184,28 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     agent.end_daemons(&requests);
     agent.shut_down(requests);
     Ok(())
+}
+
+/// Takes the lock of the runtime directory. Returns `None` if this agent was started on demand, and another one serves its launcher.
+///
+/// The lock's holder may not listen yet, if its own launcher has died, or no longer, if it is exiting.
+fn take_lock(runtime: &RuntimeDir) -> Result<Option<RuntimeLock>, AgentError> {
+    let deadline = Instant::now() + afield_proto::start::START_TIME_MAX / 2;
+    loop {
+        let taken = RuntimeLock::take(runtime).map_err(failed(&runtime.lock().display().to_string()))?;
+        if taken.is_some() {
+            return Ok(taken);
+        }
+        if !afield_proto::start::is_on_demand() || Instant::now() >= deadline {
+            return Err(AgentError::Running(runtime.path().display().to_string()));
+        }
+
+        PausePoint::AgentLock.reach();
+        if UnixStream::connect(runtime.socket()).is_ok() {
+            return Ok(None);
+        }
+        std::thread::sleep(LOCK_INTERVAL);
+    }
 }
 
 fn failed(what: &str) -> impl FnOnce(io::Error) -> AgentError + use<> {

@@ -22,7 +22,7 @@ use crate::messages::Retirement;
 use crate::runtime::{RuntimeDir, RuntimeError, remedy};
 
 /// Maximum time to wait for the agent to listen on its socket after being started.
-const START_TIME_MAX: Duration = Duration::from_secs(10);
+pub const START_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of agents that one command replaces. Commands with other rights may start theirs first.
 const REPLACEMENTS_MAX: usize = 4;
@@ -420,17 +420,9 @@ fn ready_number() -> Option<i32> {
     std::env::var(READY_VARIABLE).ok()?.parse().ok()
 }
 
-/// Waits for a competing afield daemon to start listening. A new daemon calls this when it finds another one
-/// already running. Returns `false` on timeout, or if the caller was not started on demand.
-pub fn await_other(runtime: &RuntimeDir) -> bool {
-    let deadline = Instant::now() + START_TIME_MAX / 2;
-    while ready_number().is_some() && Instant::now() < deadline {
-        if matches!(try_connect(runtime), Ok(Some(_))) {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    false
+/// Returns whether a client has started this agent, and waits for its report.
+pub fn is_on_demand() -> bool {
+    ready_number().is_some()
 }
 
 /// Reports that the agent now accepts connections. The agent calls this to notify the process that started

@@ -45,6 +45,8 @@ macro_rules! points {
 }
 
 points! {
+    /// A new agent has found the runtime directory locked.
+    AgentLock = "agent-lock",
     /// A node's welcome has arrived, and home has yet to begin the session.
     AgentWelcome = "agent-welcome",
     /// A job's deputy is registered, and the node has yet to be asked to start its guest.

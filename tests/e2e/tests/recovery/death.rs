@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require, until};
 use afield_e2e::{rounds, samples::PROJECT};
+use rustix::fs::{FlockOperation, flock};
 use serde_json::json;
 
 modes! {
@@ -14,6 +15,7 @@ modes! {
     node_loss_message in session_killed_under_children [basic];
     stops in agent_stopped_after_a_job;
     is_unlisted in a_job_that_has_exited_is_not_listed;
+    succeeds in agent_starts_while_another_exits;
     forks in session_ends_during_a_fork;
     starts in job_killed_while_it_starts;
     exits in job_killed_while_it_exits;
@@ -190,6 +192,25 @@ fn is_unlisted(mode: Mode) {
     arena.release(wait);
 
     assert_eq!(ps.wait().output(), "[]\n");
+    arena.expect_clean();
+}
+
+/// An agent that is killed closes its socket before it loses its lock.
+fn succeeds(mode: Mode) {
+    let mut arena = Arena::with_pause_points(mode);
+    arena.start_node();
+    arena.run(&arena.afield_script("exit 4")).expect_exit(4);
+    let lock = std::fs::File::open(arena.runtime().join("agent.lock")).unwrap();
+    arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
+    flock(&lock, FlockOperation::LockExclusive).unwrap();
+
+    let refusal = arena.hold("agent-lock");
+    let job = arena.start(&arena.afield_script("exit 5"));
+    arena.until_held(&refusal);
+    flock(&lock, FlockOperation::Unlock).unwrap();
+    arena.release(refusal);
+
+    job.wait().expect_exit(5);
     arena.expect_clean();
 }
 
