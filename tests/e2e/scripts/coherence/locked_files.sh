@@ -23,7 +23,9 @@ for _ in range(15 * int(os.environ['SCALE'])):
 END
 echo 0 > F
 python3 lock.py 1 &
+python3 lock.py 4 &
+# A job that owns the directory is ended if a process at home takes the lock at the same time. `exclusion` tests that.
+[ -z "${AFIELD_OWN-}" ] || wait
 $AF sh -c 'python3 lock.py 2 & python3 lock.py 3 & wait' &
-python3 lock.py 4
 wait
 cat F
