@@ -112,9 +112,9 @@ fn a_thread_comes_home_in_its_transaction_for_another_node() {
     let mut scene = Scene::new("");
     let first = scene.start_until("$run $store Lmdb thread begin +ready @go end 19", "ready");
     let second = scene.start("afield run --on node2 $store Lmdb +go 20");
-    while scene.is_guest(&first) {
-        assert!(second.is_alive());
-    }
+    // The second job may end at any time after the move.
+    while second.is_alive() && scene.is_guest(&first) {}
+    assert!(!scene.is_guest(&first));
     scene.run("touch go");
 
     succeeds(first);
