@@ -409,8 +409,9 @@ while not os.path.exists("end"): time.sleep(0.05)'"#;
 fn a_job_on_two_machines_gathers_for_its_own_file() {
     let mut scene = Scene::new("");
     for place in ["home", "node2"] {
-        let script = "$store Mutex +ready @go 50 & echo $! > pid; $store Flock @opened; $store Mutex +go 50 && wait $!";
-        let job = scene.start_until(&format!("$run sh -c '{script}'"), "ready");
+        let script = "$store Mutex +ready @go 50 & echo $! > pid; echo written; $store Flock @opened; $store Mutex +go 50 && wait $!";
+        let mut job = scene.start_until(&format!("$run sh -c '{script}'"), "ready");
+        job.until_output("written");
         scene.run(&format!("afield move --force $(cat pid) {place}"));
         scene.run("touch opened");
 
