@@ -19,7 +19,7 @@ use crate::sys::kill;
 const TERMINATION_TIME: Timer = Timer::new("termination", TERMINATION_TIME_MAX, TERMINATION_TIME_MAX);
 /// How often init checks whether only shells are left.
 const SHELL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time that shells get before `SIGKILL` if other members stay.
+/// The time that shells get before `SIGKILL` if other members stay, or a shell keeps running.
 const SHELL_TIME: Duration = Duration::from_secs(2);
 
 /// Fields of `/proc/PID/stat`.
@@ -105,7 +105,7 @@ impl Ending {
         (!self.shells.is_empty()).then_some(SHELL_INTERVAL)
     }
 
-    /// Sends `SIGHUP` to the shells of a terminated job, once the other members have ended.
+    /// Sends `SIGHUP` to the shells of a terminated job, once the other members have ended and the shells are asleep.
     pub fn hang_up_shells(&mut self) -> io::Result<()> {
         let Some(began) = self.began.filter(|_| !self.shells.is_empty()) else {
             return Ok(());
@@ -114,7 +114,11 @@ impl Ending {
         let mut living = members::list()?;
         living.retain(|pid| Stat::of(pid).is_ok_and(|stat| !stat.is_in("ZX")));
         self.shells.retain(|pid| living.contains(pid));
-        if living.len() > self.shells.len() && began.elapsed() + SHELL_TIME < TERMINATION_TIME.get() {
+
+        // bash overlooks a `SIGHUP` that arrives while it prepares its prompt, until it reads the next key.
+        let is_running = |pid: &Pid| Stat::of(pid).is_ok_and(|stat| stat.is_in("RD"));
+        let is_early = living.len() > self.shells.len() || self.shells.iter().any(is_running);
+        if is_early && began.elapsed() + SHELL_TIME < TERMINATION_TIME.get() {
             return Ok(());
         }
 
