@@ -247,9 +247,10 @@ working_at_shutdown() {
     export AFIELD_TEST_LONG_TIMERS=shutdown-settling
     enter_project
     start_daemon
-    afield run --on "$URL" sh -c 'cd out; mkfifo go; exec 3<> go; echo > ../begun; read -r line <&3; echo $line > result' < /dev/null &
+    # The job writes only to the volume, since the shutdown could lose home's answer to a write.
+    afield run --on "$URL" sh -c 'cd out; mkfifo go; exec 3<> go; : > begun; read -r line <&3; echo $line > result' < /dev/null &
     job=$!
-    await test -s begun
+    await run test -e out/begun
 
     shut_down "$1"
     not wait $job
