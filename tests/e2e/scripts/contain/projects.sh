@@ -22,6 +22,7 @@ has_states() { [ "$(states $1)" = "$2" ]; }
 sharing() {
     stay first
     read -r host pid daemon < first
+    await run grep -qx sleep "/proc/$pid/comm"
     run sh -c 'echo 1 > $TMPDIR/file; echo 2 > /dev/shm/file; ipcmk -Q; echo $TMPDIR > path' > /dev/null 2>&1
     mkdir below
     equal "$(cd below; run sh -c "uname -n; cat /proc/$pid/comm $(< ../path)/file /dev/shm/file; tail -n +2 /proc/sysvipc/msg | wc -l" | xargs)" "$host sleep 1 2 1"
