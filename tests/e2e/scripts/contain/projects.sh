@@ -105,7 +105,7 @@ killed_init() {
     run sh -c 'kill -KILL $(cut -d" " -f4 /proc/$0/stat)' $(cut -d' ' -f2 second)
     ends_with 125 $job
     grep -q 'its init process was killed' message
-    has_states second 'gone gone'
+    await has_states second 'gone gone'
     await has_states first 'S S'
     stop
 }
