@@ -112,7 +112,7 @@ impl JobEnding {
         if !deputy.is_dead() && self.signalled.insert(deputy.pid) {
             let sent = match self.is_overdue {
                 true => process::kill(deputy.pid, libc::SIGKILL),
-                false => terminate(deputy.pid),
+                false => terminate(deputy),
             };
             log_failure(deputy.pid, sent);
         }
@@ -146,9 +146,10 @@ fn terminate_orphans(session: Arc<Session>, project: ProjectRoot) {
 }
 
 /// Sends `SIGTERM` to all processes for which a deputy stands. A stopped one would not act on it.
-fn terminate(deputy: Pid) -> io::Result<()> {
-    signals::queue(deputy, libc::SIGTERM, SI_MEMBERS)?;
-    process::kill(deputy, libc::SIGCONT)
+fn terminate(deputy: &DeputyEntry) -> io::Result<()> {
+    deputy.status.lock().sent.terminates_members = true;
+    signals::queue(deputy.pid, libc::SIGTERM, SI_MEMBERS)?;
+    process::kill(deputy.pid, libc::SIGCONT)
 }
 
 fn log_failure(deputy: Pid, sent: io::Result<()>) {
@@ -239,7 +240,7 @@ impl Shutdown {
             let explain = || session.outages.gone(&SessionError::Stopped.to_string());
             deputy.job_record.cut_short.get_or_init(explain);
         }
-        log_failure(deputy.pid, terminate(deputy.pid));
+        log_failure(deputy.pid, terminate(deputy));
         true
     }
 }

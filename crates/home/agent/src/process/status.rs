@@ -231,6 +231,8 @@ pub struct Sent {
     pub early_signals: HashSet<i32>,
     /// When the guest was last sent `SIGTERM`.
     pub terminated: Option<std::time::Instant>,
+    /// Whether the agent has sent the deputy a `SIGTERM` for all members, and the deputy has reported no `SIGTERM` since.
+    pub terminates_members: bool,
 }
 
 /// The notices that a job has shown. Each method returns whether to show its argument.

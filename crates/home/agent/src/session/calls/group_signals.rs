@@ -7,12 +7,16 @@
 use std::sync::Arc;
 
 use afield_home_sys::process;
+use afield_link::contain::{SI_GROUP, SI_MEMBERS};
 use afield_linux::Pid;
 
 use super::Calls;
 use crate::process::deputies::{DeputyEntry, pending_signals};
 use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
+
+/// The position of `si_code` in a signal's information.
+const CODE_OFFSET: usize = 8;
 
 /// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
 const BY_THE_KERNEL: i32 = 0x80;
@@ -26,20 +30,30 @@ impl Calls {
     pub(super) fn forward_signal(
         &self,
         deputy: &Arc<DeputyEntry>,
-        info: Vec<u8>,
+        mut info: Vec<u8>,
     ) -> Result<(), SessionError> {
         let word = |at: usize| {
             let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
             bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
         };
-        let (signal, code) = (word(0), word(8));
+        let (signal, mut code) = (word(0), word(CODE_OFFSET));
+
+        // The kernel drops the agent's `SIGTERM` if another is pending, as in a shutdown. That one then takes its place.
+        if signal == libc::SIGTERM
+            && let Some(field) = info.get_mut(CODE_OFFSET..).and_then(<[u8]>::first_chunk_mut)
+            && std::mem::take(&mut deputy.status.lock().sent.terminates_members)
+        {
+            code = SI_MEMBERS;
+            *field = code.to_ne_bytes();
+        }
+
         // `afield stop` waits for the node, so that the processes can save their data.
-        let may_wait = code == afield_link::contain::SI_MEMBERS;
+        let may_wait = code == SI_MEMBERS;
         if !may_wait && self.outages.withholds(deputy, signal) {
             return Ok(());
         }
         // An heir is not in the group itself, and only the node knows which of its processes are.
-        if code == afield_link::contain::SI_GROUP && deputy.pid != deputy.job {
+        if code == SI_GROUP && deputy.pid != deputy.job {
             return Ok(self.link.node().signal(deputy.pid, info)?);
         }
         if !may_wait && self.outages.handle_signal_if_unreachable(deputy, signal)? {
