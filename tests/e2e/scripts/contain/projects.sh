@@ -187,6 +187,20 @@ ssh_agent() {
     kill ${agents[@]}; wait; rm -r $place
 }
 
+# The thread that starts a job can be slower than the whole job.
+ended_while_starting() {
+    configure 'volumes = ["build"]'
+    afield pause-point hold agent-start
+    start --no-network true
+    afield pause-point await agent-start
+    kill -KILL $job
+    ends_with 137 $job 2> /dev/null
+    await has_jobs 0
+
+    equal "$(run true 2>&1)" ''
+    afield pause-point release agent-start
+}
+
 shared_volume() {
     export HOME=$PWD/user
     mkdir -p user/.cache secret other

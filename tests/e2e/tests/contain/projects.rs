@@ -4,8 +4,11 @@ use afield_e2e::{Arena, Mode, modes, require, script, until};
 
 /// Runs a function of `projects.sh`.
 fn scenario(mode: Mode, function: &str) {
+    scenario_in(Arena::with_node(mode), function);
+}
+
+fn scenario_in(mut arena: Arena, function: &str) {
     require(&["python3"]);
-    let mut arena = Arena::with_node(mode);
     arena.write("confinement.py", script!("contain/confinement.py"));
     arena.write("editor.py", script!("contain/editor.py"));
     arena.write("peers.py", script!("contain/peers.py"));
@@ -69,6 +72,13 @@ fn jobs_join_although_home_has_changed_the_directory_behind_a_volume() {
 #[test]
 fn each_job_says_why_it_shares_a_volume_with_another_container() {
     scenario(Mode::EMBEDDED, "shared_volume");
+}
+
+#[test]
+fn a_job_that_has_ended_shares_no_volume() {
+    let mut arena = Arena::with_pause_points(Mode::TCP);
+    arena.start_node();
+    scenario_in(arena, "ended_while_starting");
 }
 
 #[test]

@@ -516,10 +516,10 @@ impl Listener {
             .connections
             .instances
             .choose(&mut request, &self.connections.sessions);
-        let _claim = self
+        let claim = self
             .connections
             .claim_private_tmp(&mut request, journal.is_some());
-        let _starting = self.connections.begin_loan(&mut request);
+        let loan = self.connections.begin_loan(&mut request);
         let spawn = &request.spawn;
         let client = Client::of_job(channel.as_fd());
         match self.connections.session_for(
@@ -621,7 +621,10 @@ impl Listener {
                         self.migrator.connections.options.prefetch_policy.disabled,
                     );
                 }
-                if let Err(error) = start::start_job(&session, job, request, directory, channel, incoming) {
+                let reservations = (admission, loan, claim);
+                if let Err(error) =
+                    start::start_job(&session, job, request, directory, channel, incoming, reservations)
+                {
                     session.guests.ending().end(&error);
                 }
                 Ok(())

@@ -74,6 +74,9 @@ pub(crate) fn started(
 }
 
 /// Starts a job on the node. `channel` leads to the deputy of the job's first process.
+///
+/// `reservations` stand in for the job until it is among the session's processes. They end before the node can start it, since this
+/// thread may not run again before the job is over.
 pub fn start_job(
     session: &Arc<Session>,
     job: Arc<Job>,
@@ -81,6 +84,7 @@ pub fn start_job(
     directory: Option<OwnedFd>,
     channel: OwnedFd,
     incoming: Incoming,
+    reservations: impl Sized,
 ) -> Result<(), SessionError> {
     let pid = job.pid;
     job.set_reports_stops(request.spawn.ignored & afield_home_sys::signals::only(libc::SIGCHLD) == 0);
@@ -166,6 +170,8 @@ pub fn start_job(
         ));
         return Ok(());
     }
+    drop(reservations);
+
     session.outages.warn_of_unreported_reads()?;
     if request.supervisor.is_none() {
         session.outages.remind_of_stale_reads(pid)?;

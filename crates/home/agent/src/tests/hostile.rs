@@ -281,6 +281,7 @@ fn late_client_is_notified() {
         None,
         theirs.into(),
         Incoming::default(),
+        (),
     ));
     let mut deputy = MockDeputy::new(Pid::new(pid), ours);
     loop {

@@ -338,6 +338,7 @@ impl Node {
             None,
             theirs.into(),
             Incoming::default(),
+            (),
         )
         .unwrap();
         let mut played = MockDeputy::new(pid, ours);
