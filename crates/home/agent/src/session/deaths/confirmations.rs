@@ -111,7 +111,7 @@ impl Deaths {
     fn confirm_kill(&self, this: &WeakPart<Self>, job: &Job) {
         let exit = match &mut *job.recovery.killed.lock() {
             Some((exit, due)) if *due <= Instant::now() => {
-                *due = Instant::now() + KILL_TIME;
+                *due = Instant::now() + KILL_TIME.get();
                 *exit
             }
             _ => return,

@@ -51,7 +51,7 @@ impl Deaths {
                     .recovery
                     .killed
                     .lock()
-                    .replace((exit, Instant::now() + KILL_TIME))
+                    .replace((exit, Instant::now() + KILL_TIME.get()))
                     .is_none()
         })
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use afield_file_service::chain::{Chain, Level};
 use afield_file_service::files::{FileService, Outcome};
 use afield_link::wire::{HandleHeader, HandleOp};
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use afield_rerun::Severity;
 use afield_rerun::fence::Fence;
 use afield_rerun::files::RecordingLayer;
@@ -28,7 +28,7 @@ use crate::session::guests::ending::Ending;
 
 /// Delay before home reports that a restartable program died of `SIGKILL` on a node. The signal may mean that
 /// the node is shutting down, in which case the program should be restarted instead.
-pub(super) const KILL_TIME: Duration = Duration::from_secs(1);
+pub(super) const KILL_TIME: Timer = Timer::new("kill-confirmation", Duration::from_secs(1), Duration::ZERO);
 
 /// Home's state for recovering from the loss of one node's guests. It is used to follow their file changes and
 /// to reject their late requests.
