@@ -171,6 +171,11 @@ impl Process {
         self.inner_pid.is_none() && self.executable.file_name().is_some_and(|name| name == "afield")
     }
 
+    /// Returns whether this is an afield process with the name of another program. `exe` is one started as `/proc/self/exe`.
+    pub(crate) fn is_deputy(&self) -> bool {
+        self.is_afield() && !self.comm.starts_with("afield") && self.comm != "exe"
+    }
+
     /// Returns whether any thread of the process is blocked reading a terminal.
     pub fn is_reading_terminal(&self) -> bool {
         self.has_thread_in(|call, file| {

@@ -624,7 +624,13 @@ impl Arena {
     /// Stops home's agent daemon and the nodes, and reports anything that they failed to clean up.
     pub fn finish(&mut self) -> Vec<String> {
         let mut report = Vec::from_iter(self.stop_neighbour());
-        if self.agent().is_some() {
+        if let Some(agent) = self.agent() {
+            // A daemon's deputy has left its job's session, so nothing has waited for it. The agent refuses to stop until the
+            // node has reported that guest's exit, and so reports a deputy that stays.
+            self.watch.until_none(daemon_timeout(), |process| {
+                process.is_deputy() && !process.is_below(agent.pid)
+            });
+
             let outcome = self.run(&self.afield(&["agent", "stop"]));
             if outcome.ended != crate::Ended::Exit(0) {
                 report.push(format!("agent stop: {}: {}", outcome.ended, outcome.message()));
