@@ -407,8 +407,9 @@ impl Home for Server<'_> {
     fn descriptors(&self, pid: Pid, mut changes: Vec<DescriptorChange>) -> Result<(), SessionError> {
         let program = changes.iter().position(|change| change.number == PROGRAM);
         let program = program.map(|place| changes.swap_remove(place).target);
-        // The deputy may have exited meanwhile.
-        if let (Some(program), Some(deputy)) = (program, self.session.guests.deputy(pid)) {
+        // The report may follow the guest's exit, after which its program can be rewritten.
+        let deputy = self.session.guests.deputy(pid);
+        if let (Some(program), Some(deputy)) = (program, deputy.filter(|it| !it.phase().is_ending())) {
             let program = match program {
                 Some(Inherited::File { node, .. }) => {
                     self.session.export.files().tree.cached_path_descriptor(node)
