@@ -80,10 +80,8 @@ impl Channels {
 
     /// Has the event loop send the frames that are queued for a deputy.
     pub(crate) fn await_writable(&self, entry: &DeputyEntry) {
-        match self.poller.watch_writable(entry, true) {
-            // The deputy is gone, or is between two event loops.
-            Ok(()) | Err(rustix::io::Errno::NOENT) => {}
-            Err(errno) => tracing::warn!(%entry.pid, "its deputy's frames are delayed: {errno}"),
+        if let Err(errno) = self.poller.watch_writable(entry, true) {
+            tracing::warn!(%entry.pid, "its deputy's frames are delayed: {errno}");
         }
     }
 

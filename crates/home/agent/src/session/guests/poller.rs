@@ -75,7 +75,11 @@ impl Poller {
 
     /// Sets whether epoll watches the socket to a deputy for writability as well as readability.
     pub fn watch_writable(&self, deputy: &DeputyEntry, writable: bool) -> Result<()> {
-        epoll::modify(&self.epoll, deputy.channel(), key(deputy), interest(writable))
+        match epoll::modify(&self.epoll, deputy.channel(), key(deputy), interest(writable)) {
+            // The deputy is gone, or is between two event loops.
+            Err(Errno::NOENT) => Ok(()),
+            result => result,
+        }
     }
 
     /// Stops watching a deputy's channel, if it is watched.
