@@ -59,7 +59,9 @@ fn a_worktree_needs_its_own_file() {
 
 #[test]
 fn a_project_file_applies_until_the_job_falls_back() {
-    in_project(script!("habits/fallback.sh"));
+    // A recent report would hide the node's end until the agent has read it.
+    let timers = "export AFIELD_TEST_SHORT_TIMERS=load-reports";
+    in_project(&format!("{timers}\n{}", script!("habits/fallback.sh")));
 }
 
 #[test]

@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use afield_link::control::Load;
+use afield_linux::Timer;
 use afield_rpc::CallError;
 use afield_sync::{Mutex, rank};
 
 use super::NodeLink;
 
 /// How long a node's load report is reused before a new one is requested.
-const AGE_MAX: Duration = Duration::from_millis(500);
+const AGE_MAX: Timer = Timer::new("load-reports", Duration::from_millis(500), Duration::ZERO);
 
 /// The reason why a node's load is unknown.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +31,7 @@ impl LoadCache {
     pub fn get_or_fetch(&self, fetch: impl FnOnce() -> Result<Load, CallError>) -> Result<Load, LoadError> {
         let mut latest = self.0.lock();
         if let Some((load, at)) = *latest
-            && at.elapsed() < AGE_MAX
+            && at.elapsed() < AGE_MAX.get()
         {
             return Ok(load);
         }
