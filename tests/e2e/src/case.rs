@@ -56,6 +56,7 @@ pub struct Case {
     pub(crate) intent: Intent,
     dumps_core: bool,
     environment: Vec<(&'static str, &'static str)>,
+    long_timers: Vec<&'static str>,
 }
 
 impl Case {
@@ -63,6 +64,7 @@ impl Case {
         Self {
             body,
             environment: Vec::new(),
+            long_timers: Vec::new(),
             stdin: Stdin::Null,
             setup: String::new(),
             files: String::new(),
@@ -189,6 +191,12 @@ impl Case {
         self
     }
 
+    /// Keeps the product's timers with these comma-separated names from ending.
+    pub fn lengthen_timers(mut self, names: &'static str) -> Self {
+        self.long_timers.push(names);
+        self
+    }
+
     pub fn seconds(mut self, seconds: u64) -> Self {
         self.timeout = Duration::from_secs(seconds);
         self
@@ -271,6 +279,9 @@ pub fn check_with(
     let mode = mode.for_comparison();
     let mut arena = Arena::new(mode);
     arena.environment.clone_from(&case.environment);
+    for names in &case.long_timers {
+        arena.lengthen_timers(names);
+    }
     for program in compiled {
         programs::install(program, is_static, arena.bin());
     }

@@ -137,8 +137,7 @@ mod owned {
 
     fn own(case: Case) -> Case {
         // After a stall, a change would get the time of its arrival, or collide with an earlier one at home.
-        case.env("AFIELD_OWN", ".")
-            .env("AFIELD_TEST_LONG_TIMERS", "late-changes")
+        case.env("AFIELD_OWN", ".").lengthen_timers("late-changes")
     }
 
     cases! {

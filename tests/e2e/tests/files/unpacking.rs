@@ -27,7 +27,7 @@ fn unpacker(program: &str, script: &str) -> Case {
     Case::home_bash(script)
         .env("AFIELD_OWN", "d,e")
         // After a stall, a change would get the time of its arrival.
-        .env("AFIELD_TEST_LONG_TIMERS", "late-changes")
+        .lengthen_timers("late-changes")
         .setup(&setup)
         .tools(&["python3"])
 }
