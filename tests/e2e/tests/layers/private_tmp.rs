@@ -93,7 +93,9 @@ fn the_next_job_removes_the_files_of_a_killed_agent() {
         run --private-tmp sh -c ": > /tmp/$name; : > ready; exec sleep 600" & : < ready
         file=$(echo /tmp/afield-private-*/tmp/$name)
         run --private-tmp true; test -e $file; store=${file%/tmp/*}; exec 3< $store
-        kill -KILL $(afield agent status --json | grep -m1 -oP '"pid": *\K[0-9]+'); wait $! || echo $?
+        agent=$(afield agent status --json | grep -m1 -oP '"pid": *\K[0-9]+'); kill -KILL $agent; wait $! || echo $?
+        # Its socket accepts connections until its last thread has exited.
+        await not eval 'grep -qs "^State:.[^ZX]" /proc/$agent/task/*/status'
         # Wait for the lock: the dying agent holds it at first, and the next one while it removes the files.
         flock 3; flock -u 3
         run --private-tmp true 3<&-; flock 3; test ! -e $store"#;
