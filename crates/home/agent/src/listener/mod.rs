@@ -510,9 +510,9 @@ impl Listener {
             return refuse(session.outages.gone("no contact"));
         }
 
-        let _busy = self.connections.activity.begin_job();
+        let busy = self.connections.activity.begin_job();
         // The reservation counts toward the node's load until the job appears among the session's processes.
-        let _chosen = self
+        let chosen = self
             .connections
             .instances
             .choose(&mut request, &self.connections.sessions);
@@ -621,7 +621,7 @@ impl Listener {
                         self.migrator.connections.options.prefetch_policy.disabled,
                     );
                 }
-                let reservations = (admission, loan, claim);
+                let reservations = (admission, loan, claim, chosen, busy);
                 if let Err(error) =
                     start::start_job(&session, job, request, directory, channel, incoming, reservations)
                 {
