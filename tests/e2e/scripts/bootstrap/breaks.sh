@@ -27,7 +27,8 @@ outlasts() {
     await has_rested 1
     # The agent's own idle time ends the other session.
     await has_nodes 1
-    [ -z "$(open_files | grep "^$PWD")" ]
+    # A session leaves the list before it closes its files.
+    await eval '[ -z "$(open_files | grep "^$PWD")" ]'
 
     echo five >> changed; echo six > new; mv new replaced; mv old new; : > added
     [ "$(run $1 sh -c "$look")" = "$(sh -c "$look")" ]
