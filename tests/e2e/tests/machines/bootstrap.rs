@@ -271,11 +271,12 @@ fn copied(site: &Site) {
     assert_eq!(copies(site), first, "it was copied again");
     // A corrupted copy is replaced.
     site.agent_stop();
-    // The copy cannot be written while it is executing.
     expect_no_node(site);
     let path = site.arena.work().join("cache/afield").join(&first[0].0);
     let mut bytes = fs::read(&path).unwrap();
     bytes.truncate(1000);
+    // Writing to it could fail with `ETXTBSY`: an exiting daemon loses its command line before its executable.
+    fs::remove_file(&path).unwrap();
     fs::write(&path, bytes).unwrap();
     // An unused copy of another version is removed.
     let other = site.arena.work().join(format!("cache/afield/node-{:064}", 0));
