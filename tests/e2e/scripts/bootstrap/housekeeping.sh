@@ -9,7 +9,7 @@ cat > tools/sh <<'END'
 #!/bin/sh
 cd "$HOME"
 [ -e elsewhere ] || { echo $$ > bridge; exec /bin/sh "$@"; }
-echo >> elsewhere
+echo >> misses
 exec unshare -Urun /bin/sh -c 'hostname login2 && exec /bin/sh "$@"' sh "$@"
 END
 chmod +x tools/sh
@@ -24,9 +24,9 @@ answers 1
 mv cache/afield cleared
 rm -r cleared
 answers 2
-: > elsewhere
+touch misses elsewhere
 cut_link
-await sh -c 'test $(wc -l < elsewhere) -ge 2 && afield log | grep "no contact"'
+await sh -c 'test $(wc -l < misses) -ge 2 && afield log | grep "no contact"'
 rm elsewhere
 answers 3
 
