@@ -85,7 +85,8 @@ impl Instances {
         };
 
         if request.instances > 1 {
-            let (busy, starting) = (processes(sessions), self.reservations.lock());
+            // In this order, a job that has just been registered is in one of them.
+            let (starting, busy) = (self.reservations.lock(), processes(sessions));
             let load = |instance: &u32| {
                 let candidate = Shell {
                     instance: *instance,
