@@ -26,6 +26,7 @@ use afield_link::outage::{LEASE_THREAD, SPOOL_BYTES_MAX, WaitingCall, uptime};
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, Stat, call_now};
 use afield_linux::{Pid, Timer, machine};
+use afield_pause_points::PausePoint;
 use afield_proxies::Proxies;
 use afield_rpc::CallError;
 use afield_sync::{Mutex, rank};
@@ -180,6 +181,7 @@ impl Watcher {
             if step % SURVEY_STEPS == 0 {
                 self.pause_lease_holders();
                 self.report_waits(&mut survey)?;
+                PausePoint::SessionSurvey.reach();
             }
             sleep(STEP);
         }

@@ -105,6 +105,8 @@ points! {
     AgentSnapshot = "agent-snapshot",
     /// A periodic check has listed the open files, and home has answered all requests for receipts.
     SessionSettled = "session-settled",
+    /// During an outage, a periodic survey has reported the calls that have waited since the previous one.
+    SessionSurvey = "session-survey",
 }
 
 impl PausePoint {

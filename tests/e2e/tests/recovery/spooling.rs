@@ -17,6 +17,14 @@ fn until_reported(arena: &Arena) {
     });
 }
 
+/// Waits until `guest` is blocked in a FUSE request.
+fn until_blocked(guest: Pid) {
+    until("a wait for home", || {
+        let place = fs::read_to_string(format!("/proc/{}/wchan", guest.as_raw_nonzero())).unwrap();
+        place.find("request_wait")
+    });
+}
+
 /// Waits until the copies, in the directory `copies`, pass `check`.
 fn until_recovered(arena: &Arena, check: &str) {
     let script = format!(
@@ -27,7 +35,7 @@ fn until_recovered(arena: &Arena, check: &str) {
 
 #[test]
 fn writes_arrive_once_and_the_waiting_call_is_named() {
-    let mut arena = arena("");
+    let mut arena = prepare(Arena::with_pause_points(Mode::TCP), "");
     arena.prepare(
         "mkdir native there; mkfifo back; cd native
          for task in prints blocked logs; do python3 ../work.py $task native > $task.out; done",
@@ -45,6 +53,14 @@ fn writes_arrive_once_and_the_waiting_call_is_named() {
     leave(&mut arena, &tasks);
     for task in tasks {
         until_guest(&arena, &format!("({task} done)"));
+    }
+
+    // The node reports a call that two surveys have found waiting. The first survey may have begun before the call.
+    until_blocked(until_guest(&arena, "(logs done)"));
+    for _ in 0..3 {
+        let hold = arena.hold("session-survey");
+        arena.until_held(&hold);
+        arena.release(hold);
     }
     until_reported(&arena);
     arena.start_relay(&[]);
@@ -132,10 +148,7 @@ fn a_query_waits_for_the_terminal() {
     // The answer is there as soon as the terminal has the query.
     terminal.keys("\x1b[1;1R\n");
     kill_process(asker, Signal::USR1).unwrap();
-    until("a wait for home", || {
-        let place = fs::read_to_string(format!("/proc/{}/wchan", asker.as_raw_nonzero())).unwrap();
-        place.find("request_wait")
-    });
+    until_blocked(asker);
 
     arena.start_relay(&[]);
     terminal.until("finished");
