@@ -8,6 +8,8 @@ use afield_e2e::{rounds, samples::PROJECT};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::json;
 
+use crate::common::outage::kill_and_wait;
+
 modes! {
     kills in kills_at_random;
     kill_during_startup in guest_killed_as_it_begins;
@@ -363,8 +365,10 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
         .collect();
     let part = random.choose(&parts).copied();
     let victim = part.and_then(|part| random.choose(&of_part(part)).map(|process| (*process).clone()));
-    if let Some(victim) = &victim {
-        victim.kill();
+    match &victim {
+        Some(agent) if part == Some(Part::Agent) => kill_and_wait(agent),
+        Some(victim) => victim.kill(),
+        None => {}
     }
     let what = format!("round {round}: {part:?} killed after {moment:?}: {victim:?}");
 
