@@ -5,7 +5,8 @@ run="afield run --on $node"
 hold() {
     mkfifo begun gate
     "$@" $run sh -c ': > begun; read x < gate' & held=$!
-    : < begun
+    # Wait for the guest's close too, or a later reader of the FIFO could get this end of file.
+    cat begun
 }
 release() { echo > gate; wait $held; rm begun gate; }
 
