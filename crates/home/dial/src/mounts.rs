@@ -95,6 +95,23 @@ impl MountSnapshot {
         let devices = self.systems.devices.iter();
         devices.take(count as usize).copied().collect()
     }
+
+    /// Returns the file system's index for each mount that such a node makes before it starts a job, by mount ID. It does not wait
+    /// for those that may hang.
+    pub fn early_mounts(&self, count: u32) -> HashMap<u64, usize> {
+        fn path(point: &MountPoint) -> &Path {
+            Path::new(OsStr::from_bytes(&point.path))
+        }
+
+        let FileSystems { points, root, .. } = &self.systems;
+        let late = Vec::from_iter(points.iter().filter(|point| point.may_hang).map(path));
+        let is_early = |point: &&MountPoint| {
+            point.file_system < count && !late.iter().any(|outer| path(point).starts_with(outer))
+        };
+        (points.iter().filter(is_early).chain(root))
+            .map(|point| (point.id.into(), point.file_system as usize))
+            .collect()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

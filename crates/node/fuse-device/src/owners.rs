@@ -2,10 +2,11 @@
 //!
 //! The node's kernel refuses writes to files with an unmapped owner without asking home. So if the sandbox
 //! maps only one user and group, every file is presented as the home user's, and the real owners are stored
-//! here by inode number to correct `stat` results. If the sandbox maps a range, owners outside it are
+//! here by file system and inode number to correct `stat` results. If the sandbox maps a range, owners outside it are
 //! presented as `nobody`.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, StatxReply, edit_entries};
+use afield_link::identity::NumberSpace;
 use zerocopy::FromBytes;
 
 use crate::tables::HashMap;
@@ -80,27 +81,33 @@ impl IdMap {
 /// namespace does not map it.
 #[derive(Debug)]
 pub struct Owners {
-    map: IdMap,
-    /// The real uid and gid of each file whose owner the sandbox does not map, by inode number. The kernel
-    /// was given a substitute owner.
-    real_owners: HashMap<u64, Owner>,
+    /// `None` if the sandbox maps all IDs.
+    map: Option<IdMap>,
+    /// The real uid and gid of each file for which the kernel was given a substitute, by file system and inode number.
+    real_owners: HashMap<(usize, u64), Owner>,
+    /// The file systems of those files that guests may see through any connection, by inode number.
+    elsewhere: HashMap<u64, usize>,
 }
 
 impl Owners {
-    pub fn new(map: IdMap) -> Self {
+    pub fn new(map: Option<IdMap>) -> Self {
         Self {
             map,
             real_owners: HashMap::default(),
+            elsewhere: HashMap::default(),
         }
     }
 
-    /// Returns a file's real owner if the kernel was given a substitute.
-    pub fn of(&self, inode: u64) -> Option<Owner> {
-        self.real_owners.get(&inode).copied()
+    /// Returns the real owner of the file with this inode number on a FUSE connection, if the kernel was given a substitute.
+    pub fn of(&self, connection: usize, inode: u64) -> Option<Owner> {
+        let within = |file_system| self.real_owners.get(&(file_system, inode)).copied();
+        within(connection).or_else(|| within(*self.elsewhere.get(&inode)?))
     }
 
-    fn hide(&mut self, inode: u64, owner: Owner) -> Owner {
-        let IdMap { shown, below } = self.map;
+    fn hide(&mut self, space: NumberSpace, inode: u64, owner: Owner) -> Owner {
+        let Some(IdMap { shown, below }) = self.map else {
+            return owner;
+        };
         if let Some(below) = below {
             let or_nobody = |id: u32, own: u32| match id {
                 _ if id < below || id == own => id,
@@ -110,10 +117,17 @@ impl Owners {
             return (or_nobody(owner.0, shown.0), or_nobody(owner.1, shown.1));
         }
 
+        let file_system = space.file_system.into();
         if owner == shown {
-            self.real_owners.remove(&inode);
+            self.real_owners.remove(&(file_system, inode));
         } else {
-            self.real_owners.insert(inode, owner);
+            self.real_owners.insert((file_system, inode), owner);
+        }
+
+        if owner != shown && space.is_elsewhere {
+            self.elsewhere.insert(inode, file_system);
+        } else if owner == shown && self.elsewhere.get(&inode) == Some(&file_system) {
+            self.elsewhere.remove(&inode);
         }
         shown
     }
@@ -121,7 +135,11 @@ impl Owners {
     /// Replaces the uid and gid in a file's `attributes` if the sandbox's user namespace does not map them.
     /// The substitute is `nobody` if that ID is mapped, and otherwise the ID of home's user or group.
     pub fn hide_in(&mut self, attributes: &mut Attributes) {
-        (attributes.uid, attributes.gid) = self.hide(attributes.inode, (attributes.uid, attributes.gid));
+        let (space, owner) = (
+            NumberSpace::take_from(&mut attributes.flags),
+            (attributes.uid, attributes.gid),
+        );
+        (attributes.uid, attributes.gid) = self.hide(space, attributes.inode, owner);
     }
 
     /// Returns whether replies to this opcode contain file owners.
@@ -154,7 +172,8 @@ impl Owners {
             Opcode::Statx => {
                 if let Ok((reply, _)) = StatxReply::mut_from_prefix(body) {
                     let statx = &mut reply.statx;
-                    (statx.uid, statx.gid) = self.hide(statx.inode, (statx.uid, statx.gid));
+                    let space = NumberSpace::from_byte(std::mem::take(&mut statx.spare0) as u8);
+                    (statx.uid, statx.gid) = self.hide(space, statx.inode, (statx.uid, statx.gid));
                 }
             }
             Opcode::ReadDirectoryPlus => edit_entries(body, |entry, _| self.hide_in(&mut entry.attributes)),
@@ -175,7 +194,29 @@ mod tests {
     use super::*;
 
     fn owners(shown: Owner, below: Option<u32>) -> Owners {
-        Owners::new(IdMap { shown, below })
+        Owners::new(Some(IdMap { shown, below }))
+    }
+
+    fn space(file_system: u8, is_elsewhere: bool) -> NumberSpace {
+        NumberSpace {
+            file_system,
+            is_elsewhere,
+        }
+    }
+
+    #[test]
+    fn equal_numbers_on_two_file_systems_are_different_files() {
+        let (own, root) = ((1000, 100), (0, 0));
+        let mut owners = owners(own, None);
+        owners.hide(space(1, false), 7, root);
+        owners.hide(space(2, false), 7, own);
+        assert_eq!((owners.of(1, 7), owners.of(2, 7)), (Some(root), None));
+
+        owners.hide(space(3, true), 7, (5, 5));
+        owners.hide(space(2, true), 7, own);
+        assert_eq!((owners.of(1, 7), owners.of(0, 7)), (Some(root), Some((5, 5))));
+        owners.hide(space(3, false), 7, own);
+        assert_eq!(owners.of(0, 7), None);
     }
 
     #[test]
@@ -184,13 +225,14 @@ mod tests {
         let mut reply = EntryReply::default();
         reply.attributes.inode = 7;
         (reply.attributes.uid, reply.attributes.gid) = (0, 5);
+        reply.attributes.flags = space(0, true).to_flags() | 1;
         let mut body = reply.as_bytes().to_vec();
         owners.hide_in_reply(Opcode::Lookup, &mut body);
         let (shown, _) = EntryReply::read_from_prefix(&body).unwrap();
         assert_eq!((shown.attributes.uid, shown.attributes.gid), (1000, 100));
-        assert_eq!(owners.of(7), Some((0, 5)));
-        assert!(owners.map.are_mapped((u32::MAX, 100)));
-        assert!(!owners.map.are_mapped((0, u32::MAX)));
+        assert_eq!((owners.of(0, 7), shown.attributes.flags), (Some((0, 5)), 1));
+        assert!(owners.map.unwrap().are_mapped((u32::MAX, 100)));
+        assert!(!owners.map.unwrap().are_mapped((0, u32::MAX)));
     }
 
     #[test]
@@ -201,11 +243,14 @@ mod tests {
             ((100_000, 65535), (100_000, 65535)),
             ((100_001, 1 << 31), (65534, 65534)),
         ] {
-            assert_eq!(owners.hide(7, owner), shown);
-            assert_eq!(owners.map.are_mapped(owner), owner == shown);
+            assert_eq!(owners.hide(space(0, false), 7, owner), shown);
+            assert_eq!(owners.map.unwrap().are_mapped(owner), owner == shown);
         }
-        assert_eq!(owners.of(7), None);
-        assert_eq!(self::owners((9, 8), Some(5000)).hide(7, (1 << 20, 6000)), (9, 8));
+        assert_eq!(owners.of(0, 7), None);
+        assert_eq!(
+            self::owners((9, 8), Some(5000)).hide(space(0, false), 7, (1 << 20, 6000)),
+            (9, 8)
+        );
     }
 
     #[test]
@@ -224,7 +269,7 @@ mod tests {
             owners.hide_in_reply(Opcode::ReadDirectoryPlus, &mut body[..cut].to_vec());
         }
         owners.hide_in_reply(Opcode::ReadDirectoryPlus, &mut body);
-        assert_eq!(owners.of(40), None);
-        assert_eq!(owners.of(42), Some((0, 0)));
+        assert_eq!(owners.of(0, 40), None);
+        assert_eq!(owners.of(0, 42), Some((0, 0)));
     }
 }

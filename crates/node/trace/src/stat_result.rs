@@ -156,7 +156,7 @@ pub(crate) fn correct(
     memory::read(tid, address, &mut shown)?;
 
     let mount_points = &tree.mounts;
-    let is_homes = mount_points.is_device(device_in(&shown, extended));
+    let connection = mount_points.connection_of(device_in(&shown, extended));
     let device = shown_device(context, tree, pid, device_in(&shown, extended));
     set_device(&mut shown, extended, device);
 
@@ -181,9 +181,8 @@ pub(crate) fn correct(
         at_home[stat::INODE..][..8].copy_from_slice(&inode.to_ne_bytes());
         at_home[STAT_MOUNT..].fill(0);
         show(&mut shown, extended, &at_home);
-    } else if let Some(real) = is_homes
-        .then(|| tree.cached().real_owner(word(&shown, inode_at)))
-        .flatten()
+    } else if let Some(real) =
+        connection.and_then(|connection| tree.cached().real_owner(connection, word(&shown, inode_at)))
     {
         let (uid, gid) = match context.owners() {
             Some(ids) if context.guests.has_nested_user_namespace(pid, tid)? => {

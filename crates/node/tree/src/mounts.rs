@@ -91,11 +91,6 @@ impl MountPoints {
         }
     }
 
-    /// Returns whether a device number of this node belongs to one of home's file systems.
-    pub fn is_device(&self, device: u64) -> bool {
-        self.made.lock().devices.contains(&device)
-    }
-
     /// Returns pairs of a file system's `st_dev` at home and its `st_dev` on this node. Only file systems
     /// with their own FUSE connection are included.
     pub fn device_numbers(&self) -> DeviceNumbers {
@@ -107,6 +102,11 @@ impl MountPoints {
     /// Returns the device number of a FUSE connection on this node.
     pub fn device_of(&self, connection: usize) -> Option<u64> {
         self.made.lock().devices.get(connection).copied()
+    }
+
+    /// Reverses [`Self::device_of`].
+    pub fn connection_of(&self, device: u64) -> Option<usize> {
+        self.made.lock().devices.iter().position(|other| *other == device)
     }
 
     /// Translates a device number of home into this node's.

@@ -26,6 +26,46 @@ pub fn merged_inode(device: u64, inode: u64) -> u64 {
     inode ^ ((key.wrapping_mul(FACTOR) % (1 << TAG_BITS)) << 32)
 }
 
+/// The file system within which a file's inode number is unique. A node that translates owners looks them up by that number.
+///
+/// Home sends it in the `flags` of attributes and in `spare0` of a `statx` record, and the node removes it from there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NumberSpace {
+    /// The index of the file system's FUSE connection, or [`NumberSpace::MERGED`].
+    pub file_system: u8,
+    /// Whether guests may see the file through another connection, as before its file system is mounted on the node.
+    pub is_elsewhere: bool,
+}
+
+impl NumberSpace {
+    /// Stands for all file systems whose numbers are [merged](merged_inode).
+    pub const MERGED: u8 = 0x7f;
+    const ELSEWHERE: u8 = 0x80;
+    const FLAGS_SHIFT: u32 = 16;
+
+    pub fn to_byte(self) -> u8 {
+        self.file_system | if self.is_elsewhere { Self::ELSEWHERE } else { 0 }
+    }
+
+    pub fn from_byte(byte: u8) -> Self {
+        Self {
+            file_system: byte & !Self::ELSEWHERE,
+            is_elsewhere: byte & Self::ELSEWHERE != 0,
+        }
+    }
+
+    pub fn to_flags(self) -> u32 {
+        u32::from(self.to_byte()) << Self::FLAGS_SHIFT
+    }
+
+    /// Removes the number space from the flags of attributes.
+    pub fn take_from(flags: &mut u32) -> Self {
+        let space = Self::from_byte((*flags >> Self::FLAGS_SHIFT) as u8);
+        *flags &= !space.to_flags();
+        space
+    }
+}
+
 /// An open file at which the path in a forwarded call starts.
 ///
 /// The guest's `/proc/self/fd/3/name` means another file to the deputy, and descriptor 3 may have no usable

@@ -1,6 +1,7 @@
 //! The boundaries between home's file systems, as guests see them.
 
-use afield_e2e::{Case, cases, script};
+use afield_e2e::{Arena, Case, Mode, cases, script};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 /// Creates scripts in which a guest inspects mounts made at home: nested mounts, bind mounts of directories
 /// and files, and a read-only mount.
@@ -74,4 +75,39 @@ cases! {
         .setup(CHANGES)
         .tools(&["unshare"])
         .seconds(120);
+}
+
+/// A node without subordinate ids corrects owners by inode number, and each tmpfs counts those from 1.
+#[test]
+fn equal_inode_numbers_keep_their_owners() {
+    let mut arena = Arena::new(Mode::TCP_NO_SUBIDS);
+    let points = ["roots", "mine"].map(|name| arena.work().join(name));
+    for point in &points {
+        std::fs::create_dir(point).unwrap();
+        mount("test", point, "tmpfs", MountFlags::empty(), c"mode=1777").unwrap();
+    }
+    for name in ["a", "b"] {
+        std::fs::write(points[0].join(name), "").unwrap();
+    }
+    arena.prepare("touch mine/a mine/b");
+    arena.start_node();
+    if !arena
+        .output(&format!(
+            "afield run --on {} stat -c %d roots mine | uniq | wc -l",
+            arena.node_address()
+        ))
+        .starts_with('2')
+    {
+        afield_runner::skip("this kernel shows all of home's file systems as one");
+    }
+
+    let list = "stat -c '%n %i %u:%g' roots/a mine/a mine/b roots/b roots/a mine/a mine/b roots/b";
+    for option in ["", "--contain"] {
+        let run = format!("afield run --on {} {option} {list}", arena.node_address());
+        assert_eq!(arena.output(&run), arena.output(list), "{option}");
+    }
+    arena.expect_clean();
+    for point in &points {
+        unmount(point, UnmountFlags::DETACH).unwrap();
+    }
 }

@@ -6,6 +6,7 @@ use afield_abi::fuse::{
     Attributes, AttributesReply, FileSystemReply, GET_HANDLE, GetAttributesRequest, SetAttributesRequest,
     StatxReply, StatxRequest, StatxTime, device_number, set_flag,
 };
+use afield_link::identity::NumberSpace;
 use rustix::fs::{
     AtFlags, Gid, Mode, OFlags, Statx, StatxFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, Uid,
 };
@@ -26,7 +27,7 @@ const STATX_MASK: u32 = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME).bits();
 const STATX_MOUNT_ATTRIBUTES: u64 = 0x3000;
 
 /// Converts `statx` output to FUSE attributes. `inode` is the inode number shown to guests.
-pub(super) fn attributes(stat: &Statx, inode: u64) -> Attributes {
+pub(super) fn attributes(stat: &Statx, inode: u64, space: NumberSpace) -> Attributes {
     Attributes {
         inode,
         size: stat.stx_size,
@@ -43,7 +44,7 @@ pub(super) fn attributes(stat: &Statx, inode: u64) -> Attributes {
         gid: stat.stx_gid,
         device: device_number(stat.stx_rdev_major, stat.stx_rdev_minor),
         block_size: stat.stx_blksize,
-        flags: 0,
+        flags: space.to_flags(),
     }
 }
 
@@ -151,7 +152,7 @@ pub(super) fn statx(
             uid: stat.stx_uid,
             gid: stat.stx_gid,
             mode: stat.stx_mode,
-            spare0: 0,
+            spare0: tree.devices.number_space(&stat).to_byte().into(),
             inode: tree.shown_inode(&stat),
             size: stat.stx_size,
             blocks: stat.stx_blocks,

@@ -628,13 +628,12 @@ impl CachePolicy {
 
     /// Converts `statx` output to FUSE attributes.
     pub(super) fn attributes(&self, stat: &Statx) -> Attributes {
-        Attributes {
-            flags: match self.is_atime_stable(stat) {
-                true => ATTRIBUTES_ATIME_STABLE,
-                false => 0,
-            },
-            ..attributes(stat, self.tree.shown_inode(stat))
+        let space = self.tree.devices.number_space(stat);
+        let mut attributes = attributes(stat, self.tree.shown_inode(stat), space);
+        if self.is_atime_stable(stat) {
+            attributes.flags |= ATTRIBUTES_ATIME_STABLE;
         }
+        attributes
     }
 
     /// Returns true if reading the file will not update its atime under the current mount options.

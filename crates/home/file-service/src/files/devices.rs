@@ -4,9 +4,12 @@ use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
-use afield_link::identity::merged_inode;
+use afield_link::identity::{NumberSpace, merged_inode};
 use afield_sync::RwLock;
+use rustix::fs::{FileType, Statx, StatxAttributes};
 
+use super::inodes::device_of;
+use crate::chain::{SEPARATE_MOUNT, TRANSLATED_MOUNT};
 use crate::coherence::FileSystem;
 
 /// Whether a file system reports reliable file sizes.
@@ -26,14 +29,24 @@ struct Device {
     file_system: Option<FileSystem>,
 }
 
+/// How a node shows home's file systems.
+#[derive(Debug, Default)]
+pub struct Separation {
+    /// The device numbers of the file systems that have a FUSE connection, by its index. Guests see their inode
+    /// numbers unchanged. On all others except the root file system, they are remapped to avoid collisions.
+    pub devices: Vec<u64>,
+    /// The connection of each mount that the node makes before it starts a job, by mount ID.
+    pub mounts: HashMap<u64, usize>,
+}
+
 /// The file systems at home that the file server has encountered while serving one node.
 #[derive(Debug)]
 pub struct Devices {
     /// Device number of the root file system.
     root_device: u64,
-    /// The device numbers of home's file systems whose inode numbers guests see unchanged. On all others
-    /// except the root file system, inode numbers are remapped to avoid collisions.
-    separate: RwLock<Vec<u64>>,
+    separation: RwLock<Separation>,
+    /// The user whose files a layer may show in another file system than the one that stores them.
+    redirected_user: Option<u32>,
     /// The device number of nsfs, once a guest has looked up a namespace file.
     namespaces: OnceLock<u64>,
     table: RwLock<HashMap<u64, Device>>,
@@ -41,10 +54,11 @@ pub struct Devices {
 
 impl Devices {
     /// Creates a table of home's file systems whose root has the device number `first`.
-    pub fn new(first: u64) -> Self {
+    pub fn new(first: u64, redirected_user: Option<u32>) -> Self {
         Self {
             root_device: first,
-            separate: RwLock::default(),
+            separation: RwLock::default(),
+            redirected_user,
             namespaces: OnceLock::new(),
             table: RwLock::default(),
         }
@@ -52,8 +66,8 @@ impl Devices {
 
     /// Sets the list of home's file systems that have their own device number on the node. Their inode
     /// numbers cannot collide with those of other file systems, so guests see them unchanged.
-    pub fn set_separate(&self, devices: Vec<u64>) {
-        *self.separate.write() = devices;
+    pub fn set_separate(&self, separation: Separation) {
+        *self.separation.write() = separation;
         // A new mount may reuse a device number.
         self.table.write().clear();
     }
@@ -68,12 +82,34 @@ impl Devices {
 
     /// Returns the inode number shown to guests.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
-        let separate = self.separate.read();
+        let separate = &self.separation.read().devices;
         if device == self.root_device || separate.contains(&device) || self.namespaces.get() == Some(&device)
         {
             return inode;
         }
         merged_inode(libc::makedev((device >> 32) as u32, device as u32), inode)
+    }
+
+    /// Returns the file system within which the inode number that guests see for a file is unique.
+    pub fn number_space(&self, stat: &Statx) -> NumberSpace {
+        let (separation, device) = (self.separation.read(), device_of(stat));
+        let index = match device == self.root_device {
+            true => Some(0),
+            false => separation.devices.iter().position(|other| *other == device),
+        };
+
+        let mount = stat.stx_mnt_id & !(SEPARATE_MOUNT | TRANSLATED_MOUNT);
+        let is_mounted = index.is_some() && separation.mounts.get(&mount) == index.as_ref();
+        // The node mounts only on directories and regular files.
+        let is_special_root = stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+            && !matches!(
+                FileType::from_raw_mode(stat.stx_mode.into()),
+                FileType::Directory | FileType::RegularFile
+            );
+        NumberSpace {
+            file_system: index.map_or(NumberSpace::MERGED, |index| index as u8),
+            is_elsewhere: !is_mounted || is_special_root || self.redirected_user == Some(stat.stx_uid),
+        }
     }
 
     /// Returns whether the file system that contains `file` is a regular, pseudo or unknown one. This

@@ -1,6 +1,7 @@
 //! A session's view of home's tree: its inodes, reached through the chain of layers. Several sessions may
 //! share one chain.
 
+use std::collections::HashMap;
 use std::ffi::{CStr, OsStr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -17,7 +18,7 @@ use rustix::fs::{Mode, OFlags, Statx};
 use super::Result;
 use super::credentials::Credentials;
 use super::decode::RequestCursor;
-use super::devices::Devices;
+use super::devices::{Devices, Separation};
 use super::inodes::{Inode, InodeIdentity, InodeTable, PathDescriptor, device_of, stat_descriptor};
 use super::places::Places;
 use crate::chain::{Chain, File, Level, Next};
@@ -71,7 +72,8 @@ impl Tree {
         let root = chain.top().root(rustix::fs::open(root, flags, Mode::empty())?)?;
         let identity = InodeIdentity::of(&chain.top().stat(&root)?);
 
-        let devices = Arc::new(Devices::new(identity.device));
+        let redirected_user = chain.redirects().then(|| rustix::process::geteuid().as_raw());
+        let devices = Arc::new(Devices::new(identity.device, redirected_user));
         let inodes = Arc::new(InodeTable::new(
             root,
             identity,
@@ -97,10 +99,10 @@ impl Tree {
         self.inodes.stat(inode, &self.credentials)
     }
 
-    /// Updates the file server after home's mount table has changed. `separate` lists the file systems that
-    /// guests see as separate devices. `names` holds the last path component of each mount point.
-    pub fn update_mounts(&self, separate: Vec<u64>, names: &MountNames) {
-        self.devices.set_separate(separate);
+    /// Updates the file server after home's mount table has changed. `devices` and `mounts` are those of a `Separation`.
+    /// `names` holds the last path component of each mount point.
+    pub fn update_mounts(&self, devices: Vec<u64>, mounts: HashMap<u64, usize>, names: &MountNames) {
+        self.devices.set_separate(Separation { devices, mounts });
         *self.mount_names.write() = names.clone();
     }
 

@@ -16,9 +16,7 @@ impl Client {
                 self.own_sizes.forget(*inode);
             }
             attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
-            self.owners
-                .iter_mut()
-                .for_each(|owners| owners.hide_in(attributes));
+            self.owners.hide_in(attributes);
         }
 
         let (mut invalidations, mut handles, mut resources) = (Vec::new(), Vec::new(), Vec::new());

@@ -160,9 +160,7 @@ impl Client {
         self.allow_opens(&all.inodes);
         let given = all.inodes.last_mut().filter(|given| given.flags & HELD != 0);
         let given = given.ok_or(WireError::Malformed("held directory"))?;
-        self.owners
-            .iter_mut()
-            .for_each(|owners| owners.hide_in(&mut given.attributes));
+        self.owners.hide_in(&mut given.attributes);
         let Some(request) = self.table.forwarded(unique) else {
             return Ok(());
         };

@@ -97,7 +97,7 @@ pub struct Client {
     /// The uid and gid of the user at home.
     owner: Owner,
     /// Set if the sandbox does not map all of home's IDs.
-    owners: Option<Owners>,
+    owners: Owners,
     /// True once a guest may have lost privileges without changing its uid, as when root drops capabilities. Guests
     /// with the same IDs may then get different replies.
     rights_differ: bool,
@@ -154,7 +154,7 @@ impl Client {
         Self {
             now,
             owner,
-            owners: ids.map(Owners::new),
+            owners: Owners::new(ids),
             rights_differ: false,
             maps_direct_files: false,
             can_revalidate: false,

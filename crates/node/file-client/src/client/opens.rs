@@ -7,6 +7,7 @@ use afield_abi::fuse::{
     OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, RequestHeader,
     open_reply_flag, release_flag,
 };
+use afield_fuse_device::connections::connection_of;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::arch::LARGE_FILE;
 use afield_linux::{Errno, Pid, Timer};
@@ -195,7 +196,8 @@ impl Client {
     /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which no writer contends for
     /// on a file that the user cannot write. [`unlock_unflushed`](Self::unlock_unflushed) releases them instead.
     fn needs_no_flush(&self, open: &RequestHeader) -> bool {
-        let owner = |file: &Attributes| self.real_owner(file.inode).map_or(file.uid, |(uid, _)| uid);
+        let real = |file: &Attributes| self.real_owner(connection_of(open.unique), file.inode);
+        let owner = |file: &Attributes| real(file).map_or(file.uid, |(uid, _)| uid);
         let is_foreign = |file: Attributes| owner(&file) != open.uid && file.mode & 0o022 == 0;
         self.uses(Shortcut::NoFlush)
             && open.uid != 0

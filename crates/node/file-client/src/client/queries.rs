@@ -97,9 +97,9 @@ impl Client {
             .is_some()
     }
 
-    /// Returns the real owner of the file with this inode number, if the kernel was given a substitute.
-    pub fn real_owner(&self, number: u64) -> Option<Owner> {
-        self.owners.as_ref()?.of(number)
+    /// Returns the real owner of the file with this inode number on a FUSE connection, if the kernel was given a substitute.
+    pub fn real_owner(&self, connection: usize, number: u64) -> Option<Owner> {
+        self.owners.of(connection, number)
     }
 
     /// Returns whether a guest has `inode` open read-write, so that it can modify the file through a shared mapping.

@@ -58,10 +58,8 @@ impl Client {
     /// # Errors
     /// Fails if the reply is malformed.
     pub fn handle_reply(&mut self, mut reply: HomeReply) -> Result<(), WireError> {
-        if let Some(owners) = &mut self.owners {
-            (reply.after.inodes.iter_mut())
-                .chain(&mut reply.after.spares)
-                .for_each(|after| owners.hide_in(&mut after.attributes));
+        for after in reply.after.inodes.iter_mut().chain(&mut reply.after.spares) {
+            self.owners.hide_in(&mut after.attributes);
         }
         let (unique, error) = (reply.unique, reply.error);
         let records = std::mem::take(&mut reply.after.file_systems);
@@ -262,12 +260,8 @@ impl Client {
             return Err(WireError::Malformed("file reply"));
         }
 
-        if let Some(owners) = self
-            .owners
-            .as_mut()
-            .filter(|_| Owners::reply_has_owners(request.opcode))
-        {
-            owners.hide_in_reply(request.opcode, body);
+        if Owners::reply_has_owners(request.opcode) {
+            self.owners.hide_in_reply(request.opcode, body);
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Answers `stat` from the caches alone, for guests whose results the node would otherwise have to correct.
 
 use afield_abi::fuse::{Attributes, AttributesReply, Opcode, ROOT_INODE, Statx, StatxReply};
+use afield_fuse_device::connections::connection_of;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
@@ -64,7 +65,7 @@ impl Client {
             _ => return None,
         };
         let attributes = self.caches.attributes.get(inode, self.now)?;
-        self.real_owner(attributes.inode)?;
+        self.real_owner(connection_of(unique), attributes.inode)?;
         let is_special = self.caches.shown.has(inode) || proc_sizes::applies(&attributes);
         if is_special || !self.uses(shortcut) || self.is_ahead_of_kernel() {
             return None;
@@ -164,8 +165,9 @@ impl Client {
             true => self.caches.births.reply(inode, &attributes)?.statx,
             false => basic_status(&attributes),
         };
-        (record.uid, record.gid) = self.real_owner(record.inode).unwrap_or((record.uid, record.gid));
         let connection = self.caches.kernel_cache.connections(inode).only()?;
+        let real = self.real_owner(connection, record.inode);
+        (record.uid, record.gid) = real.unwrap_or((record.uid, record.gid));
         Some(Status { record, connection })
     }
 }

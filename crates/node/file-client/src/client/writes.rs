@@ -5,6 +5,7 @@ use std::ops::Range;
 use afield_abi::fuse::{
     Attributes, CopyRangeRequest, RequestHeader, SetAttributesRequest, WriteReply, WriteRequest, write_flag,
 };
+use afield_fuse_device::connections::connection_of;
 use afield_link::contents::INLINE_BYTES_MAX;
 use afield_link::shortcuts::Shortcut;
 use afield_link::write_ranges;
@@ -160,7 +161,7 @@ impl Client {
         before: &Attributes,
         set: &SetAttributesRequest,
     ) -> Option<Attributes> {
-        match self.real_owner(before.inode) {
+        match self.real_owner(connection_of(caller.unique), before.inode) {
             // The file may be another user's, and only home's reply updates the real owner.
             Some((uid, _)) if uid != before.uid || sets_owner(set) => None,
             _ => attributes_after(caller, before, set, &self.caches.accepted_owners),

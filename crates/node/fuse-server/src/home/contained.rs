@@ -11,6 +11,7 @@ use afield_abi::fuse::{
     Rename2Request, RenameRequest, ReplyHeader, StatxReply, edit_entries,
 };
 use afield_file_client::request::Request;
+use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::owners::Owners;
 use afield_linux::{Errno, Pid};
 use afield_proxies::{Outcome, poll_reply};
@@ -126,10 +127,10 @@ impl OwnerRequests {
             .filter(|_| corrects_owners(server))?;
         let (opcode, caller) = self.0.lock().remove(&header.unique)?;
 
-        let client = server.tree.cached();
+        let (client, connection) = (server.tree.cached(), connection_of(header.unique));
         let expire = |inode, seconds: &mut u64, nanoseconds: &mut u32| {
             client
-                .real_owner(inode)
+                .real_owner(connection, inode)
                 .map(|_| (*seconds, *nanoseconds) = (0, 0))
         };
         let expire_entry = |it: &mut EntryReply| {

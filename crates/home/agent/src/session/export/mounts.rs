@@ -21,9 +21,7 @@ pub(crate) struct Mounts {
 impl Mounts {
     /// `announced` is the table that the node got in the handshake.
     pub(crate) fn new(announced: MountSnapshot, file_systems: u32, files: &Arc<FileService>) -> Self {
-        files
-            .tree
-            .update_mounts(announced.separate_devices(file_systems), announced.names());
+        update(files, &announced, file_systems);
         Self {
             announced: Mutex::new(announced),
             file_systems,
@@ -36,11 +34,14 @@ impl Mounts {
         // The lock keeps updates in order, and keeps the start of a job from overtaking one.
         let mut mounts = self.announced.lock();
         if mounts.poll_changes() {
-            self.files
-                .tree
-                .update_mounts(mounts.separate_devices(self.file_systems), mounts.names());
+            update(&self.files, &mounts, self.file_systems);
             node.mounts(mounts.points())?;
         }
         Ok(())
     }
+}
+
+fn update(files: &FileService, mounts: &MountSnapshot, count: u32) {
+    let (devices, early) = (mounts.separate_devices(count), mounts.early_mounts(count));
+    files.tree.update_mounts(devices, early, mounts.names());
 }

@@ -427,6 +427,7 @@ impl InodeAccess for InodeTable {
         Some(attributes(
             &stat,
             self.devices.inode(device_of(&stat), stat.stx_ino),
+            self.devices.number_space(&stat),
         ))
     }
 }
