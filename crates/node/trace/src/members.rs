@@ -75,6 +75,8 @@ struct Stop {
     fixup: Fixup,
     /// Empty once the thread may proceed.
     releases: Vec<Release>,
+    /// Whether the thread will stop at the end of its current call.
+    is_interrupted: bool,
     attachment: Arc<Attachment>,
 }
 
@@ -247,7 +249,7 @@ impl MemberStops {
     }
 
     /// Records what is to be done at a thread's stop. Returns true if the thread needs a worker.
-    fn add(&self, target: Target, plan: impl FnOnce(&mut Fixup), release: Release) -> bool {
+    fn add(self: &Arc<Self>, target: Target, plan: impl FnOnce(&mut Fixup), release: Release) -> bool {
         let mut stops = self.shard(target);
         let entry = stops.entry(target.tid);
         let is_new = matches!(entry, Entry::Vacant(_));
@@ -255,18 +257,26 @@ impl MemberStops {
             process: target.process,
             fixup: Fixup::default(),
             releases: Vec::new(),
+            is_interrupted: false,
             attachment: Arc::default(),
         });
         plan(&mut stop.fixup);
 
-        // One call can make several requests.
-        if !is_new && stop.releases.is_empty() {
+        if is_new || !stop.releases.is_empty() {
+            stop.releases.push(release);
+            return is_new;
+        }
+
+        // One call can make several requests. So can an `execve`, but the new program must wait for the worker that it has woken.
+        if stop.is_interrupted || stop.attachment.worker().and_then(process::state) == Some(b'S') {
             drop(stops);
             release(&self.context, true);
         } else {
             stop.releases.push(release);
+            drop(stops);
+            log_failure(target.tid, "watching a worker", self.wake_watchdog());
         }
-        is_new
+        false
     }
 
     fn give_up(&self, target @ Target { tid, .. }: Target, error: &io::Error) {
@@ -316,7 +326,10 @@ impl MemberStops {
 
     fn release(&self, target @ Target { tid, .. }: Target, stops: bool) {
         let releases = match (self.shard(target), stops) {
-            (mut shard, true) => shard.get_mut(&tid).map(|stop| std::mem::take(&mut stop.releases)),
+            (mut shard, true) => shard.get_mut(&tid).map(|stop| {
+                stop.is_interrupted = true;
+                std::mem::take(&mut stop.releases)
+            }),
             (mut shard, false) => shard.remove(&tid).map(|stop| stop.releases),
         };
         releases
