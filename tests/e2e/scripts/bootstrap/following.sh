@@ -234,7 +234,14 @@ idle_at_shutdown() {
     enter_project
     start_daemon
     # The daemon has a new deputy by now.
-    await grep -q "idle jobs: $(afield ps | awk '/\[contained/ { print $1 }')\$" "$AFIELD_RUNTIME_DIR/agent.log"
+    local deputy
+    deputy=$(afield ps | awk '/\[contained/ { print $1 }')
+    await grep -q "idle jobs: $deputy\$" "$AFIELD_RUNTIME_DIR/agent.log"
+    if [ "${1-}" = slow ]; then
+        # The shutdown's signal is still pending when the agent sends its own, and continues the deputy.
+        kill -STOP "$deputy"
+        await grep -q '^State:.T' "/proc/$deputy/status"
+    fi
 
     shut_down ssh
     equal "$(cat saved)" data

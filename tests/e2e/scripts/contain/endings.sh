@@ -126,15 +126,8 @@ a_shutdown() {
     agent=$(afield agent status --json | sed -n 's/.*"pid": *\([0-9]*\).*/\1/p')
     read -r -a deputies <<< "$(ps_json '" ".join(str(it["pid"]) for it in jobs if it["container"])')"
 
-    if [ "${1-}" = slow ]; then
-        # The shutdown's signal is still pending when the agent sends its own, and continues the deputies.
-        kill -STOP "${deputies[@]}"
-        for deputy in "${deputies[@]}"; do await grep -q '^State:.T' "/proc/$deputy/status"; done
-        kill "${deputies[@]}" "$agent"
-    else
-        # The agent may be first with its signal.
-        kill "$agent" "${deputies[@]}"
-    fi
+    # The agent may be first with its signal.
+    kill "$agent" "${deputies[@]}"
     await has_exited "$agent"
     have_saved left plain daemon first
     wait "$job" || equal $? 125

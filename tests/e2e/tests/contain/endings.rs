@@ -107,7 +107,6 @@ modes! {
     };
     daemons_end_before_a_stopped_agent: |mode| scenario(mode, "a_forced_stop");
     daemons_end_before_the_agent_at_a_shutdown: |mode| scenario(mode, "a_shutdown");
-    a_shutdown_reaches_daemons_whose_deputies_are_slow: |mode| scenario(mode, "a_shutdown slow");
     stop_keeps_the_status_of_an_ending_job: |mode| scenario_in(Arena::with_pause_points(mode), "stop_after_the_exit");
     stop_reaches_daemons_that_change_their_deputy: |mode| scenario_in(Arena::with_pause_points(mode), "during_a_handover 143 stop");
     a_shutdown_reaches_daemons_that_change_their_deputy: |mode| {

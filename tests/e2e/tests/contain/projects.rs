@@ -76,9 +76,7 @@ fn each_job_says_why_it_shares_a_volume_with_another_container() {
 
 #[test]
 fn a_job_that_has_ended_shares_no_volume() {
-    let mut arena = Arena::with_pause_points(Mode::TCP);
-    arena.start_node();
-    scenario_in(arena, "ended_while_starting");
+    scenario_in(Arena::with_pause_points(Mode::EMBEDDED), "ended_while_starting");
 }
 
 #[test]

@@ -106,8 +106,9 @@ fn equal_inode_numbers_keep_their_owners() {
         let run = format!("afield run --on {} {option} {list}", arena.node_address());
         assert_eq!(arena.output(&run), arena.output(list), "{option}");
     }
-    arena.expect_clean();
+
     for point in &points {
         unmount(point, UnmountFlags::DETACH).unwrap();
     }
+    arena.expect_clean();
 }

@@ -94,6 +94,11 @@ fn a_shutdown_that_ends_ssh_lets_daemons_save() {
 }
 
 #[test]
+fn a_shutdown_lets_daemons_save_whose_deputy_is_slow() {
+    follow("idle_at_shutdown slow");
+}
+
+#[test]
 fn work_outlasts_a_shutdown_that_ends_ssh() {
     follow("working_at_shutdown ssh");
 }
