@@ -161,7 +161,12 @@ impl Client {
             Purpose::Open(_) if error == -EXECUTE_AT_HOME.as_raw() => {
                 treatment = Treatment::ExecuteAtHome(thread)
             }
-            Purpose::Open(how) if error == 0 => {
+            Purpose::Open(mut how) if error == 0 => {
+                // A generated file's text comes only with an open. If that is dropped and the handle is reused, every read waits.
+                let is_generated = |open: OpenReply| open.open_flags & open_reply_flag::DIRECT_IO != 0;
+                how.is_uncached |=
+                    passing && request.opcode == Opcode::Open && reply.open_reply().is_ok_and(is_generated);
+
                 self.opened((request.opcode, request.inode), &how, reply.body());
                 if request.opcode == Opcode::Open {
                     self.take_contents(request.inode, &how, &mut reply, passing)?;
