@@ -335,7 +335,9 @@ fn sequential_read(mode: Mode) {
 /// Runs `script` on the node and passes the job's `afield explain` report to `inspect`. The script `setup`
 /// runs first, at home. The report is taken before the job's shell exits.
 fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(&Value)) {
-    let mut arena = Arena::with_node(mode);
+    let mut arena = Arena::new(mode);
+    arena.lengthen_timers("walks");
+    arena.start_node();
     arena.prepare("mkfifo go");
     arena.prepare(setup);
     let script = format!("{script}; echo done; read x < go");

@@ -3,10 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
-use afield_linux::Limit;
+use afield_linux::{Limit, Timer};
 
 use crate::files::prefetch::REPEAT_INTERVAL;
 use crate::files::prefetch::order::Order;
+
+/// How long home remembers where a walk has been.
+const MEMORY_TIME: Timer = Timer::new("walks", REPEAT_INTERVAL, REPEAT_INTERVAL);
 
 /// The bounds of the number of directories that are sent at once.
 const WINDOW_MIN: usize = 4;
@@ -57,7 +60,7 @@ pub(super) enum Move {
     Away,
 }
 
-/// A set of directories that forgets each after [`REPEAT_INTERVAL`].
+/// A set of directories that forgets each after [`MEMORY_TIME`].
 #[derive(Debug, Default)]
 pub(super) struct Recent(HashMap<u64, Instant>);
 
@@ -65,7 +68,7 @@ impl Recent {
     pub(super) fn contains(&self, directory: u64) -> bool {
         self.0
             .get(&directory)
-            .is_some_and(|when| when.elapsed() < REPEAT_INTERVAL)
+            .is_some_and(|when| when.elapsed() < MEMORY_TIME.get())
     }
 
     /// Returns whether `directory` is new.
@@ -74,7 +77,7 @@ impl Recent {
             self.0.clear();
         }
         let before = self.0.insert(directory, Instant::now());
-        before.is_none_or(|when| when.elapsed() >= REPEAT_INTERVAL)
+        before.is_none_or(|when| when.elapsed() >= MEMORY_TIME.get())
     }
 
     pub(super) fn remove(&mut self, directory: u64) {
@@ -106,7 +109,7 @@ impl Progress {
     pub(super) fn miss(&mut self, directory: u64) -> bool {
         if self
             .last_miss
-            .is_some_and(|when| when.elapsed() >= REPEAT_INTERVAL)
+            .is_some_and(|when| when.elapsed() >= MEMORY_TIME.get())
         {
             *self = Self::default();
         }
