@@ -4,6 +4,9 @@
 //! maps only one user and group, every file is presented as the home user's, and the real owners are stored
 //! here by file system and inode number to correct `stat` results. If the sandbox maps a range, owners outside it are
 //! presented as `nobody`.
+//!
+//! A file that guests may see through another connection than its file system's is also found by its number alone. A file of the
+//! user's with the same number then gets its owner. Home's `Devices::number_space` decides which files these are.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, StatxReply, edit_entries};
 use afield_link::identity::NumberSpace;
