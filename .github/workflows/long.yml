@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 360
     # The tests use Debian 12's packages, and create namespaces, mounts and cgroups as root.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -70,8 +70,7 @@ impl Scrypt {
         if u128::from(self.n) * u128::from(self.r) * u128::from(self.p) > COST_MAX {
             return Err(ConfigError::Unsupported("needs over 4 GiB for scrypt".to_owned()));
         }
-        let parameters =
-            scrypt::Params::new(self.n.ilog2() as u8, self.r, self.p, key.len()).map_err(damaged)?;
+        let parameters = scrypt::Params::new(self.n.ilog2() as u8, self.r, self.p).map_err(damaged)?;
         let salt = STANDARD.decode(&self.salt).map_err(damaged)?;
         scrypt::scrypt(password, &salt, &parameters, &mut key).map_err(damaged)?;
         Ok(Cipher::new(&key))

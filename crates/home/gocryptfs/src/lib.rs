@@ -16,9 +16,9 @@ mod tests;
 
 use std::fmt;
 
-use aes::Aes256;
-use aes::cipher::consts::U16;
-use aes_gcm::{AeadInPlace, AesGcm, KeyInit};
+use aes::cipher::KeyInit as _;
+use aes_gcm::aead::consts::U16;
+use aes_gcm::{AeadInOut, AesGcm, KeyInit as _};
 use ring::hkdf;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::io::{Errno, Result};
@@ -36,8 +36,8 @@ const OVERHEAD_BYTES: usize = NONCE_BYTES + TAG_BYTES;
 
 /// The ciphers for the names and the contents of one encrypted directory tree.
 pub struct Cipher {
-    names: Aes256,
-    contents: AesGcm<Aes256, U16>,
+    names: aes::Aes256,
+    contents: AesGcm<aes_gcm::aes::Aes256, U16>,
 }
 
 impl fmt::Debug for Cipher {
@@ -59,7 +59,7 @@ impl Cipher {
             derived
         };
         Self {
-            names: Aes256::new(&derive(b"EME filename encryption").into()),
+            names: aes::Aes256::new(&derive(b"EME filename encryption").into()),
             contents: AesGcm::new(&derive(b"AES-GCM file content encryption").into()),
         }
     }
@@ -72,7 +72,7 @@ impl Cipher {
         output.extend_from_slice(plain);
         let tag = self
             .contents
-            .encrypt_in_place_detached(&nonce.into(), context, &mut output[start..])
+            .encrypt_inout_detached(&nonce.into(), context, (&mut output[start..]).into())
             .map_err(|_| Errno::IO)?;
         output.extend_from_slice(&tag);
         Ok(())
@@ -83,7 +83,7 @@ impl Cipher {
         let (nonce, rest) = block.split_first_chunk_mut::<NONCE_BYTES>().ok_or(Errno::IO)?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG_BYTES>().ok_or(Errno::IO)?;
         self.contents
-            .decrypt_in_place_detached(&(*nonce).into(), context, text, &(*tag).into())
+            .decrypt_inout_detached(&(*nonce).into(), context, text.into(), &(*tag).into())
             .map_err(|_| Errno::IO)?;
         Ok(text)
     }

@@ -340,7 +340,12 @@ fn parse_cache(bytes: &[u8]) -> Option<HashMap<Vec<u8>, Vec<u8>>> {
     }
 
     let count = word(NAME.len())? as usize;
-    let entries = bytes.get(HEAD_BYTES..)?.chunks_exact(ENTRY_BYTES).take(count);
+    let entries = bytes
+        .get(HEAD_BYTES..)?
+        .as_chunks::<ENTRY_BYTES>()
+        .0
+        .iter()
+        .take(count);
     let mut found = HashMap::new();
     for number in 0..entries.len() {
         let at = HEAD_BYTES + number * ENTRY_BYTES;

@@ -211,8 +211,7 @@ impl<'a> Stream<'a> {
         let end = self.get(Field::Replay);
         let count = |position: u64| end.saturating_sub(position).min(length as u64);
         let advance = |position| Some(position + count(position));
-        let (Ok(position) | Err(position)) =
-            self.field(Field::Position).fetch_update(SeqCst, SeqCst, advance);
+        let (Ok(position) | Err(position)) = self.field(Field::Position).try_update(SeqCst, SeqCst, advance);
         let count = count(position) as usize;
         let (offset, length) = self.stored(position, count);
         (count, self.journal.memory.get(offset, length))

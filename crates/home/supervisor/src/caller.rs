@@ -66,8 +66,10 @@ pub fn program(call: &Notification, with_files: impl FnOnce(&Program) -> bool) -
     let mut list = [0u8; ARGUMENTS_MAX * 8];
     let length = memory::read_some(call.tid, arguments, &mut list).unwrap_or(0);
     let arguments: Vec<Vec<u8>> = list[..length]
-        .chunks_exact(8)
-        .map(|address| u64::from_ne_bytes(address.try_into().unwrap_or_default()))
+        .as_chunks()
+        .0
+        .iter()
+        .map(|address| u64::from_ne_bytes(*address))
         .take_while(|&address| address != 0)
         .map_while(|address| read_string(call.tid, address))
         .collect();

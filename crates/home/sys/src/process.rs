@@ -644,8 +644,11 @@ pub fn set_identity(number: i64, arguments: &[u64; 6], groups: &[u8]) -> Option<
             libc::SYS_setresgid => libc::setresgid(a, b, c),
             libc::SYS_setgroups => {
                 let list: Vec<u32> = groups
-                    .chunks_exact(4)
-                    .map(|id| u32::from_le_bytes([id[0], id[1], id[2], id[3]]))
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .copied()
+                    .map(u32::from_le_bytes)
                     .collect();
                 if list.len() != a as usize {
                     return Some(Errno::EINVAL.negated());

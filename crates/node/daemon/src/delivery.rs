@@ -56,7 +56,7 @@ pub fn read(
                 // One reader must stay free: guest memory may fault in a file page, which arrives over the
                 // link.
                 let others = |free: usize| (free > 1).then(|| free - 1);
-                match free.fetch_update(Ordering::SeqCst, Ordering::SeqCst, others) {
+                match free.try_update(Ordering::SeqCst, Ordering::SeqCst, others) {
                     Ok(_) => Next::Leave(task),
                     Err(_) => {
                         supervisor.calls.with_memory(task);

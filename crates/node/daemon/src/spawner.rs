@@ -533,7 +533,7 @@ impl Spawner {
         asked.map_err(|error| failure("asking the sandbox's init", Errno::from(&error)))?;
         drop(theirs);
         let mut tag = [0; 1];
-        for expected in [b'H', b'D'] {
+        for expected in *b"HD" {
             ours.read_exact(&mut tag).map_err(step("opening descriptors"))?;
             if tag[0] != expected {
                 return Err(read_failure(&mut ours, tag[0] == b'E'));

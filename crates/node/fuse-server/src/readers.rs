@@ -70,7 +70,7 @@ impl Readers {
     fn begin_inspection(&self) -> bool {
         let take = |left: usize| left.checked_sub(1);
         self.inspectors
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, take)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, take)
             .is_ok()
     }
 }

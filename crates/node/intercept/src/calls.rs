@@ -258,8 +258,8 @@ pub(super) fn add_own_times(context: &Context, tid: Pid, times: &mut [u8]) {
     };
     let own = (14..=15).filter_map(|number| stat.field::<i64>(number));
     let earlier = context.guests.earlier_usage(tid).ticks();
-    for ((slot, ticks), earlier) in times.chunks_exact_mut(8).zip(own).zip(earlier) {
-        slot.copy_from_slice(&ticks.saturating_add_unsigned(earlier).to_ne_bytes());
+    for ((slot, ticks), earlier) in times.as_chunks_mut().0.iter_mut().zip(own).zip(earlier) {
+        *slot = ticks.saturating_add_unsigned(earlier).to_ne_bytes();
     }
 }
 

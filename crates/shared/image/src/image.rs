@@ -308,7 +308,7 @@ impl Image {
     /// # Errors
     /// Never fails for a captured image.
     pub fn encode(&self) -> Result<Vec<u8>, Error> {
-        postcard::to_stdvec(&(VERSION, self)).map_err(|_| Error::Malformed("it cannot be encoded"))
+        postcard::to_vec(&(VERSION, self)).map_err(|_| Error::Malformed("it cannot be encoded"))
     }
 
     /// Deserializes and validates an image.

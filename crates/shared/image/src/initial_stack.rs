@@ -55,8 +55,13 @@ impl InitialStack {
             let address = start + (words.len() * WORD_BYTES) as u64;
             let mut page = vec![0; (page_bytes() - address % page_bytes()) as usize];
             memory::read(pid, address, &mut page)?;
-            let word = |bytes: &[u8]| u64::from_ne_bytes(bytes.try_into().unwrap_or_default());
-            words.extend(page.chunks_exact(WORD_BYTES).map(word));
+            words.extend(
+                page.as_chunks::<WORD_BYTES>()
+                    .0
+                    .iter()
+                    .copied()
+                    .map(u64::from_ne_bytes),
+            );
 
             if let Some([arguments, environment, auxiliary]) = split(&words) {
                 let entries = |addresses: &[u64]| addresses.iter().copied().map(Entry::Original).collect();
@@ -123,6 +128,6 @@ fn split(words: &[u64]) -> Option<[&[u64]; 3]> {
     let rest = rest.get(1..)?;
     let (environment, rest) = rest.split_at(rest.iter().position(|&word| word == 0)?);
     let rest = rest.get(1..)?;
-    let pairs = rest.chunks_exact(2).position(|pair| pair[0] == 0)? + 1;
+    let pairs = rest.as_chunks().0.iter().position(|[key, _]| *key == 0)? + 1;
     Some([arguments, environment, &rest[..2 * pairs]])
 }

@@ -78,13 +78,15 @@ impl Origin {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         // Integers always serialize.
-        postcard::to_extend(self, MAGIC.to_vec()).unwrap_or_default()
+        postcard::to_vec(self)
+            .map(|body| [MAGIC, &body].concat())
+            .unwrap_or_default()
     }
 }
 
 /// Returns the bytes of an auxiliary vector that hold the vDSO's address (`AT_SYSINFO_EHDR`).
 pub(crate) fn vdso_entry(auxiliary: &mut [u8]) -> Option<&mut [u8; 8]> {
-    let mut entries = auxiliary.chunks_exact_mut(16);
+    let mut entries = auxiliary.as_chunks_mut::<16>().0.iter_mut();
     entries
         .find(|entry| entry.starts_with(&libc::AT_SYSINFO_EHDR.to_ne_bytes()))?
         .last_chunk_mut()

@@ -424,11 +424,14 @@ fn scan_entries(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result
     let mut entries = vec![0; ((end - span.start) / page_bytes() * ENTRY_BYTES) as usize];
     pagemap.read_exact_at(&mut entries, span.start / page_bytes() * ENTRY_BYTES)?;
 
+    let starts = (span.start..).step_by(page_bytes() as usize);
     for (entry, start) in entries
-        .chunks_exact(ENTRY_BYTES as usize)
-        .zip((span.start..).step_by(page_bytes() as usize))
+        .as_chunks::<{ ENTRY_BYTES as usize }>()
+        .0
+        .iter()
+        .zip(starts)
     {
-        let entry = entry.first_chunk().copied().map_or(0, u64::from_ne_bytes);
+        let entry = u64::from_ne_bytes(*entry);
         if entry & (entry::PRESENT | entry::SWAPPED) == 0 || entry & entry::FILE != 0 {
             continue;
         }
@@ -493,7 +496,7 @@ pub(crate) fn parse(piece: &[u8]) -> Option<(Vec<Span>, &[u8])> {
     let (bytes, heads) = rest.split_at_checked(rest.len().checked_sub(heads)?)?;
     let mut spans = Vec::with_capacity(heads.len() / HEAD_BYTES);
     let mut length = 0u64;
-    for head in heads.chunks_exact(HEAD_BYTES) {
+    for head in heads.as_chunks::<HEAD_BYTES>().0 {
         let (start, end) = head.split_at(8);
         let [start, end] = [start, end].map(|word| word.first_chunk().copied().map_or(0, u64::from_le_bytes));
         if start >= end || !start.is_multiple_of(PAGE_BYTES_MIN) || !end.is_multiple_of(PAGE_BYTES_MIN) {

@@ -12,6 +12,8 @@ use afield_linux::arch::Platform;
 use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Errno, Pid};
 use afield_rpc::Offer;
+use std::convert::Infallible;
+
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zerocopy::little_endian::{I64, U32, U64};
@@ -34,14 +36,17 @@ pub enum WireError {
     /// The payload is truncated, invalid, or has trailing bytes.
     #[error("malformed {0} from the peer")]
     Malformed(&'static str),
-    /// A control message between home and a node could not be serialized or deserialized.
+    /// A control message from the peer could not be deserialized.
     #[error("unreadable control message from the peer: {0}")]
-    Control(#[from] postcard::Error),
+    Control(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
+    /// A control message could not be serialized.
+    #[error("cannot encode a control message: {0}")]
+    Unencodable(#[from] postcard::SerializerError<Infallible, Infallible>),
 }
 
 /// Encodes a control message.
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, WireError> {
-    Ok(postcard::to_stdvec(message)?)
+    Ok(postcard::to_vec(message)?)
 }
 
 /// Decodes a control message; bytes left over are an error.

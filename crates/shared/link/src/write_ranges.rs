@@ -105,7 +105,7 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut ends = random.choose_multiple(0..=pages.len(), 2 + seed as usize % 10);
             ends.sort_unstable();
-            let ranges = Vec::from_iter(ends.chunks_exact(2).map(|ends| ends[0]..ends[1]));
+            let ranges = Vec::from_iter(ends.as_chunks().0.iter().map(|&[start, end]| start..end));
             let mut data = encode(&pages, &ranges);
 
             let expected = ranges

@@ -60,7 +60,7 @@ impl Slot {
 
     pub fn release(&self) -> Result<(), SlotError> {
         let next = |word: u32| (word % STATES != FREE).then(|| (word - word % STATES).wrapping_add(STATES));
-        match self.0.fetch_update(SeqCst, SeqCst, next) {
+        match self.0.try_update(SeqCst, SeqCst, next) {
             Ok(word) if word % STATES == EXPIRED => Err(SlotError::Expired),
             Ok(_) => Ok(()),
             Err(_) => Err(SlotError::NotHeld),
@@ -70,7 +70,7 @@ impl Slot {
     /// Returns the new word, or `None` if the state is not `from`.
     fn change(&self, from: u32, to: u32) -> Option<u32> {
         let next = |word: u32| (word % STATES == from).then(|| word - from + to);
-        self.0.fetch_update(SeqCst, SeqCst, next).ok().and_then(next)
+        self.0.try_update(SeqCst, SeqCst, next).ok().and_then(next)
     }
 
     /// Returns the last word that it has seen.

@@ -92,6 +92,6 @@ impl<'a> Envelope<'a> {
     /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
         // Serialization cannot fail: there are no maps, and all lengths are known.
-        postcard::to_stdvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 }

@@ -63,7 +63,7 @@ pub mod stub {
 
     /// Marshals arguments or results.
     pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CallError> {
-        postcard::to_stdvec(value).map_err(|_| CallError::Unmarshallable)
+        postcard::to_vec(value).map_err(|_| CallError::Unmarshallable)
     }
 
     /// Unmarshals arguments or results; trailing bytes are an error.

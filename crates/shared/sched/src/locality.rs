@@ -68,7 +68,8 @@ impl FileHolders {
     /// Serializes the table of which nodes cache which files, so that later jobs can load it.
     pub fn encode(&self) -> Vec<u8> {
         // Serializing numbers to memory cannot fail.
-        postcard::to_extend(&(&self.recent, &self.older), FORMAT.to_vec()).unwrap_or_default()
+        let body = postcard::to_vec(&(&self.recent, &self.older));
+        body.map(|body| [FORMAT, &body].concat()).unwrap_or_default()
     }
 
     /// Returns how many bytes of a program's input files each node probably caches. The map's keys are hashes

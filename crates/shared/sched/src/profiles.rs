@@ -198,7 +198,7 @@ impl Profiles {
         list.sort_unstable_by_key(|(key, _)| **key);
         let mut stored = FORMAT.to_vec();
         // Serializing numbers and short strings to memory cannot fail.
-        stored.extend(postcard::to_allocvec(&list).unwrap_or_default());
+        stored.extend(postcard::to_vec(&list).unwrap_or_default());
         stored
     }
 

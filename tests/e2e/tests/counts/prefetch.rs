@@ -361,7 +361,7 @@ fn new_worktree(arena: &mut Arena) {
 
 /// A job that makes a cache in each directory of a new worktree waits for little else.
 fn caches_in_a_new_worktree(arena: &mut Arena) {
-    // The node has room for the first spare inodes of 64 directories. The wait that follows an expiry would halve that.
+    // The node's table holds the first spare inodes of 64 directories. The wait that follows an expiry would halve that number.
     const DIRECTORIES: u64 = 30;
     require(&["git"]);
     arena.lengthen_timers("spare-inodes");

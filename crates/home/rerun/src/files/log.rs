@@ -208,7 +208,7 @@ impl ChangeLog {
 
     /// Appends an entry, and returns the position of its data.
     pub(super) fn append(&mut self, record: &Record, data: &[u8]) -> io::Result<u64> {
-        let encoded = postcard::to_stdvec(record).map_err(io::Error::other)?;
+        let encoded = postcard::to_vec(record).map_err(io::Error::other)?;
         let lengths = [encoded.len() as u64, data.len() as u64].map(u64::to_le_bytes);
         let entry = [lengths.as_flattened(), &encoded, data].concat();
 

@@ -21,7 +21,7 @@ fn parse(request: &Request<'_>) -> Vec<ForgetOne> {
         .body()
         .get(size_of::<BatchForgetRequest>()..)
         .unwrap_or_default();
-    let records = records.chunks_exact(size_of::<ForgetOne>());
+    let records = records.as_chunks::<{ size_of::<ForgetOne>() }>().0.iter();
     records
         .filter_map(|record| ForgetOne::read_from_bytes(record).ok())
         .collect()

@@ -179,8 +179,8 @@ pub fn read_signalfd(descriptor: impl std::os::fd::AsFd) -> Vec<i32> {
     let mut records = [0; 16 * RECORD];
     let count = rustix::io::read(descriptor, &mut records).unwrap_or(0);
     // `ssi_signo` is the first field.
-    let number = |record: &[u8]| i32::from_ne_bytes([record[0], record[1], record[2], record[3]]);
-    records[..count].chunks_exact(RECORD).map(number).collect()
+    let number = |record: &[u8; RECORD]| i32::from_ne_bytes([record[0], record[1], record[2], record[3]]);
+    records[..count].as_chunks().0.iter().map(number).collect()
 }
 
 /// Sends a signal to one thread with tgkill(2).

@@ -32,6 +32,10 @@ pub struct Secured {
 }
 
 /// Returns the crypto provider. AES is preferred because every supported machine has instructions for it.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but the alternative is a much larger C library"
+)]
 fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite as suite;
     Arc::new(CryptoProvider {

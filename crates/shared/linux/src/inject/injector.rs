@@ -363,7 +363,7 @@ impl Injector {
                 return Err(Error::Signalled { tid, signal });
             }
             memory::read(caller.tid, stub.records, &mut records).step("reading results")?;
-            results.extend(records.chunks_exact(RECORD_BYTES).map(|record| {
+            results.extend(records.as_chunks::<RECORD_BYTES>().0.iter().map(|record| {
                 let result = record.last_chunk().copied().unwrap_or_default();
                 i64::from_le_bytes(result)
             }));

@@ -184,15 +184,11 @@ impl<'a> History<'a> {
                 objection = Some("it was written later".to_owned());
                 continue;
             }
-            match is_overwritten(source) {
-                None => return None,
-                Some(by) => {
-                    objection = Some(format!(
-                        "it had been overwritten with {} by event {} of process {}",
-                        by.value, by.index, by.process
-                    ));
-                }
-            }
+            let by = is_overwritten(source)?;
+            objection = Some(format!(
+                "it had been overwritten with {} by event {} of process {}",
+                by.value, by.index, by.process
+            ));
         }
         Some(objection.unwrap_or_else(|| "no process ever wrote that".to_owned()))
     }

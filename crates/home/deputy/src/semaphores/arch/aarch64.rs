@@ -63,7 +63,7 @@ impl Place<'_> {
     fn update(&self, change: impl Fn(u64) -> Option<u64>) -> u64 {
         let Self { word, shift, mask } = *self;
         let merge = |old: u64| Some(old & !(mask << shift) | (change(old >> shift & mask)? & mask) << shift);
-        let (Ok(old) | Err(old)) = word.fetch_update(SeqCst, SeqCst, merge);
+        let (Ok(old) | Err(old)) = word.try_update(SeqCst, SeqCst, merge);
         old >> shift & mask
     }
 }

@@ -260,7 +260,7 @@ impl Interpreter<'_> {
                 let merge = |word: u64| {
                     Some(word & !(mask << shift) | (change(word >> shift & mask)? & mask) << shift)
                 };
-                let (Ok(old) | Err(old)) = word.fetch_update(SeqCst, SeqCst, merge);
+                let (Ok(old) | Err(old)) = word.try_update(SeqCst, SeqCst, merge);
                 old >> shift & mask
             }
         }

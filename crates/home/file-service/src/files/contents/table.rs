@@ -247,7 +247,7 @@ impl Table {
             sent: sent.take(ENTRIES_MAX.get()).copied().collect(),
         };
 
-        let body = postcard::to_stdvec(&saved).map_err(io::Error::other)?;
+        let body = postcard::to_vec(&saved).map_err(io::Error::other)?;
         Ok([FORMAT, &hash(&body), &body].concat())
     }
 

@@ -62,7 +62,7 @@ pub fn write(path: &Path, traces: &Traces) -> io::Result<()> {
         version: VERSION,
         programs,
     };
-    let bytes = postcard::to_stdvec(&kept).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(&kept).map_err(io::Error::other)?;
     cache_file::write(path, &bytes)
 }
 

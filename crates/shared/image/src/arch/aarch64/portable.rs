@@ -59,7 +59,8 @@ fn announced(tid: Pid) -> Option<Features> {
         .iter()
         .map(|word| u64::from_ne_bytes(*word))
         .collect();
-    let value = |vector: &[u64], key: u64| Some(vector.chunks_exact(2).find(|pair| pair[0] == key)?[1]);
+    let value =
+        |vector: &[u64], key: u64| Some(vector.as_chunks::<2>().0.iter().find(|pair| pair[0] == key)?[1]);
 
     // The vector lies below the random bytes, and below any strings that afield has added.
     let mut words = vec![0u64; GROWTH_BYTES_MAX / 8];

@@ -150,7 +150,7 @@ fn find_prologues(memory: &File, linker: Range<u64>) -> Result<Vec<Prologue>, Er
 
 /// Returns the code of the ELF interpreter, or of a static program, which has its own linker for `dlopen`.
 fn linker_code(image: &Image) -> Option<Range<u64>> {
-    let mut entries = image.memory.auxiliary.chunks_exact(16);
+    let mut entries = image.memory.auxiliary.as_chunks::<16>().0.iter();
     let base = entries.find_map(|entry| entry.strip_prefix(&libc::AT_BASE.to_ne_bytes())?.first_chunk())?;
     let base = match u64::from_ne_bytes(*base) {
         // glibc always registers a robust list. This spares reading all of a large Go program.

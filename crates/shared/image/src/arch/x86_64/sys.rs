@@ -6,15 +6,8 @@ use afield_linux::arch::cpu::CpuidWord;
 
 /// Reads a word of `CPUID`; 0 if the processor has no such leaf.
 pub fn word((leaf, subleaf, register): CpuidWord) -> u32 {
-    // These intrinsics are unsafe before Rust 1.93.
-    #[allow(unused_unsafe)]
-    // SAFETY: every x86-64 processor has the instruction.
-    let (highest, answer) = unsafe {
-        (
-            __cpuid_count(leaf & 0x8000_0000, 0).eax,
-            __cpuid_count(leaf, subleaf),
-        )
-    };
+    let highest = __cpuid_count(leaf & 0x8000_0000, 0).eax;
+    let answer = __cpuid_count(leaf, subleaf);
     if leaf > highest {
         return 0;
     }
