@@ -17,9 +17,9 @@ pub(crate) fn binary() -> &'static Path {
 
 fn build() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    // This test is TARGET/[TRIPLE/]PROFILE/deps/NAME.
+    // This test is TARGET/[TRIPLE/]PROFILE/build/PACKAGE/HASH/out/NAME.
     let test = std::env::current_exe().expect("a test knows its own path");
-    let profile = test.ancestors().nth(2).expect("cargo's layout");
+    let profile = test.ancestors().nth(5).expect("cargo's layout");
     let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let has_triple = profile.parent().is_some_and(|parent| parent.ends_with(&triple));
     let target = profile.ancestors().nth(1 + usize::from(has_triple));

@@ -1,2 +1,2 @@
-(cd out && find . -type f ! -name '.*' ! -name '*.log' ! -name '*.d' ! -path '*/.fingerprint/*' -exec \
+(cd out && find . -type f ! -name '.*' ! -name '*.log' ! -name '*.d' ! -path '*/fingerprint/*' -exec \
     md5sum {} + | sort -k2)

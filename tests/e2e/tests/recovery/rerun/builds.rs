@@ -165,6 +165,6 @@ fn cargo() {
         CARGO_PROJECT,
         build,
         &["rustc"],
-        "out/release/deps/* 2>&1",
+        "out/release/build/*/*/out/* 2>&1",
     );
 }
