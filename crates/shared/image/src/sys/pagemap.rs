@@ -106,5 +106,58 @@ pub fn scan(pagemap: &File, span: Span, filter: Filter, found: &mut Vec<Span>) -
             _ => found.push(span),
         }
     }
-    Ok(arguments.walk_end)
+
+    // The kernel collects 512 regions at a time. If a later batch reaches the end, `walk_end` is still that of the previous one.
+    let reported = regions.iter().take(count).next_back();
+    Ok(arguments.walk_end.max(reported.map_or(0, |region| region.end)))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
+
+    use super::*;
+    use crate::pages::{PageSelection, ScanRange};
+
+    #[test]
+    fn scattered_pages_are_found_once() {
+        let (pagemap, page) = (
+            File::open("/proc/self/pagemap").unwrap(),
+            rustix::param::page_size(),
+        );
+        for count in [100, 600, 1600] {
+            let (length, protection) = (2 * count * page, ProtFlags::READ | ProtFlags::WRITE);
+            // SAFETY: the mapping is new and never unmapped, and the writes are within it.
+            let start = unsafe {
+                let base =
+                    mmap_anonymous(std::ptr::null_mut(), length, protection, MapFlags::PRIVATE).unwrap();
+                // A kernel without huge pages refuses the advice.
+                assert!(matches!(
+                    madvise(base, length, Advice::LinuxNoHugepage),
+                    Ok(()) | Err(rustix::io::Errno::INVAL)
+                ));
+                (0..count).for_each(|index| base.cast::<u8>().add(2 * index * page).write_volatile(1));
+                base as u64
+            };
+
+            let span = |offset: usize, length: usize| Span {
+                start: start + offset as u64,
+                end: start + (offset + length) as u64,
+            };
+            let range = ScanRange {
+                span: span(0, length),
+                selection: PageSelection::Present,
+                skip_zero_pages: false,
+                is_anonymous: true,
+            };
+            let mut found = Vec::new();
+            range.find(&pagemap, &mut found).unwrap();
+            assert_eq!(found.len(), count);
+            assert!(
+                found
+                    .into_iter()
+                    .eq((0..count).map(|index| span(2 * index * page, page)))
+            );
+        }
+    }
 }
