@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use afield_fuse_device::kernel_cache::Invalidation;
+use afield_pause_points::PausePoint;
 use afield_sync::mpsc::{Receiver, Sender, channel};
 use afield_sync::{Condvar, Mutex};
 
@@ -78,6 +79,7 @@ impl Barrier {
             return;
         };
         for notices in works {
+            PausePoint::SessionInvalidate.reach();
             notices.into_iter().for_each(&mut tell);
             let left = {
                 let mut progress = self.progress.lock();

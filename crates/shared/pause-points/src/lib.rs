@@ -97,6 +97,9 @@ points! {
     /// The move is committed, and the target has yet to receive the order to resume the processes.
     AgentMoveRun = "agent-move-run",
 
+    /// The node's kernel has yet to get a batch of invalidations. Only home's replies to file requests are handled meanwhile.
+    SessionInvalidate = "session-invalidate",
+
     /// A link has lost its connection, and home is about to make another. Home's grace period cannot end meanwhile.
     AgentReconnect = "agent-reconnect",
     /// The new connection has reached the session, which has yet to answer.

@@ -6,9 +6,11 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use afield_e2e::{Arena, Job, Mode, modes, require, script};
+use afield_e2e::{Arena, Job, Mode, modes, require, script, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+use crate::common::outage::until_guest;
 
 modes! {
     ahead [remote]: |mode| with_file(mode, ahead);
@@ -23,6 +25,7 @@ modes! {
     none [remote]: |mode| with_file(mode, none);
     full [remote]: |mode| with_file(mode, full);
     changed [remote]: |mode| with_file(mode, changed);
+    overtaking [remote]: |mode| with_file_in(Arena::with_pause_points(mode), overtaking);
 }
 
 /// Size of the test file.
@@ -32,7 +35,10 @@ const FILE_BYTES: u64 = 3_000_000;
 const REST_BYTES: u64 = 400_000;
 
 fn with_file(mode: Mode, run: fn(&mut Arena, &str)) {
-    let mut arena = Arena::new(mode);
+    with_file_in(Arena::new(mode), run);
+}
+
+fn with_file_in(mut arena: Arena, run: fn(&mut Arena, &str)) {
     // Hashes are cached only on file systems where writes through a mapping are detectable.
     let kind = Command::new("stat")
         .args(["-f", "-c", "%t"])
@@ -86,6 +92,10 @@ fn sent_for(arena: &Arena, words: &str, output: &str, environment: &[(&str, &Pat
     assert_eq!(outcome.output(), output, "{}", outcome.message());
     let listed = at_home(arena.afield(&["ps", "--links", "--json"])).output();
     at_home(arena.afield(&["agent", "stop"])).expect_exit(0);
+    bytes_out(&listed)
+}
+
+fn bytes_out(listed: &str) -> u64 {
     let count = |line: &str| -> Option<u64> {
         line.trim()
             .trim_end_matches(',')
@@ -386,4 +396,34 @@ fn changed(arena: &mut Arena, sum: &str) {
     assert_eq!(afield, arena.run(&native).output());
     fs::write(&data, &before).expect("the test may");
     read(arena, &other);
+}
+
+/// A file whose `open` is answered during an invalidation still comes from the cache.
+fn overtaking(arena: &mut Arena, sum: &str) {
+    require(&["perl"]);
+    arena.start_node();
+    read(arena, sum);
+    settled(arena);
+    arena.prepare("touch removed");
+
+    // Nothing from home can wake the guest during an invalidation, so the test writes to the guest's own pipe.
+    let program = r#"$| = 1; stat "data"; stat "removed"; pipe $in, $out; print fileno $out, " ready\n"; sysread $in, $_, 1;
+        open $file, "data"; open STDIN, "<&", $file; exec "md5sum""#;
+    let mut job = arena.start(&script(arena, &format!("exec perl -e '{program}'")));
+    job.until_output("4 ready\n");
+    let descriptors = format!("/proc/{}/fd", until_guest(arena, "(perl)").as_raw_nonzero());
+    let before = bytes_out(&arena.output("afield ps --links --json"));
+
+    let hold = arena.hold("session-invalidate");
+    arena.prepare("rm removed");
+    arena.until_held(&hold);
+    fs::write(format!("{descriptors}/4"), "x").unwrap();
+    until("the open", || {
+        fs::symlink_metadata(format!("{descriptors}/5")).ok()
+    });
+    arena.release(hold);
+
+    assert_eq!(job.wait().output(), format!("4 ready\n{sum}"));
+    let bytes = bytes_out(&arena.output("afield ps --links --json")) - before;
+    assert!(bytes < REST_BYTES, "{bytes} bytes");
 }

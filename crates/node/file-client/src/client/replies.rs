@@ -294,13 +294,15 @@ impl Client {
             return Ok(());
         };
 
-        if how.is_read_only && !passing {
-            if told.is_empty() || open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
-                cache.changed(inode);
-            } else {
+        let is_described = !told.is_empty() && open.open_flags & open_reply_flag::KEEP_CACHE != 0;
+        match (how.is_read_only, is_described, passing) {
+            (true, true, false) => {
                 let chunks = cache.opened(inode, &contents::decode(told)?, Some(how.requested_at));
                 self.save(chunks);
             }
+            (true, true, true) => cache.opened_unconfirmed(inode, &contents::decode(told)?, how.requested_at),
+            (true, false, false) => cache.changed(inode),
+            _ => {}
         }
         reply.bytes = data_reply(unique, &[open.as_bytes()]);
         Ok(())

@@ -275,6 +275,23 @@ impl Contents {
         chunks
     }
 
+    /// Like [`opened`](Self::opened), for a reply that may describe another version. The first read asks home for the hashes again.
+    pub fn opened_unconfirmed(&mut self, inode: u64, told: &contents::Contents<'_>, requested_at: Instant) {
+        if told.size <= INLINE_BYTES_MAX as u64 || self.files.contains_key(&inode) {
+            return;
+        }
+
+        let size_only = contents::Contents {
+            size: told.size,
+            path: told.path,
+            info: ContentInfo::Nothing,
+        };
+        self.opened(inode, &size_only, Some(requested_at));
+        if let Some(file) = self.files.get_mut(&inode) {
+            file.is_unconfirmed = true;
+        }
+    }
+
     /// Returns `None` unless the node knows the size of the file that `request` reads.
     pub fn begin_read(&self, request: &Request<'_>) -> Option<CachedRead> {
         let read: ReadRequest = request.record().ok()?;
