@@ -411,16 +411,18 @@ fn overtaking(arena: &mut Arena, sum: &str) {
         open $file, "data"; open STDIN, "<&", $file; exec "md5sum""#;
     let mut job = arena.start(&script(arena, &format!("exec perl -e '{program}'")));
     job.until_output("4 ready\n");
-    let descriptors = format!("/proc/{}/fd", until_guest(arena, "(perl)").as_raw_nonzero());
+    let guest = format!("/proc/{}", until_guest(arena, "(perl)").as_raw_nonzero());
+    // Home shows the output before the guest has the answer, which would wait for the invalidation.
+    until("the read of the pipe", || {
+        fs::read_to_string(format!("{guest}/wchan")).ok()?.find("pipe_")
+    });
     let before = bytes_out(&arena.output("afield ps --links --json"));
 
     let hold = arena.hold("session-invalidate");
     arena.prepare("rm removed");
     arena.until_held(&hold);
-    fs::write(format!("{descriptors}/4"), "x").unwrap();
-    until("the open", || {
-        fs::symlink_metadata(format!("{descriptors}/5")).ok()
-    });
+    fs::write(format!("{guest}/fd/4"), "x").unwrap();
+    until("the open", || fs::symlink_metadata(format!("{guest}/fd/5")).ok());
     arena.release(hold);
 
     assert_eq!(job.wait().output(), format!("4 ready\n{sum}"));
