@@ -401,14 +401,16 @@ fn changed(arena: &mut Arena, sum: &str) {
 /// A file whose `open` is answered during an invalidation still comes from the cache.
 fn overtaking(arena: &mut Arena, sum: &str) {
     require(&["perl"]);
+    // The `open` has to ask home, which prefetches what an earlier job has read, but no new file.
+    arena.lengthen_timers("recent-changes");
     arena.start_node();
     read(arena, sum);
     settled(arena);
-    arena.prepare("touch removed");
+    arena.prepare("cp data copy; touch removed");
 
     // Nothing from home can wake the guest during an invalidation, so the test writes to the guest's own pipe.
-    let program = r#"$| = 1; stat "data"; stat "removed"; pipe $in, $out; print fileno $out, " ready\n"; sysread $in, $_, 1;
-        open $file, "data"; open STDIN, "<&", $file; exec "md5sum""#;
+    let program = r#"$| = 1; stat "copy"; stat "removed"; pipe $in, $out; print fileno $out, " ready\n"; sysread $in, $_, 1;
+        open $file, "copy"; open STDIN, "<&", $file; exec "md5sum""#;
     let mut job = arena.start(&script(arena, &format!("exec perl -e '{program}'")));
     job.until_output("4 ready\n");
     let guest = format!("/proc/{}", until_guest(arena, "(perl)").as_raw_nonzero());
@@ -422,7 +424,12 @@ fn overtaking(arena: &mut Arena, sum: &str) {
     arena.prepare("rm removed");
     arena.until_held(&hold);
     fs::write(format!("{guest}/fd/4"), "x").unwrap();
-    until("the open", || fs::symlink_metadata(format!("{guest}/fd/5")).ok());
+    until("the stop that follows an overtaking reply", || {
+        fs::read_to_string(format!("{guest}/stat"))
+            .ok()?
+            .find("(perl) t")?;
+        fs::symlink_metadata(format!("{guest}/fd/5")).ok()
+    });
     arena.release(hold);
 
     assert_eq!(job.wait().output(), format!("4 ready\n{sum}"));
