@@ -55,6 +55,10 @@
 //!
 //! A member that has changed from root to another user has no supplementary groups for home's files. It cannot connect
 //! to home's named sockets, use ACLs, or reopen an inherited file or change its attributes.
+//!
+//! Adding a regular file to `epoll` is refused, as natively, but slowly; Go tries that with each file that it opens.
+//! `sd_notify` ignores `MAINPID`. `nice afield run` applies to the whole job, and `renice` at home to its first
+//! process.
 
 pub mod container;
 mod init;

@@ -2,6 +2,9 @@
 //!
 //! The reserve applies to the blocks and inodes of a file system, and likewise to the quotas of the user and the group.
 //! Project quotas show in `statfs`. Those of a file server are unknown until a write fails, as are all before Linux 5.14.
+//!
+//! The cache leaves a tenth of the disk or quota free: between 128 MiB and 4 GiB, but at most half. Copies of temporary
+//! files leave three quarters of that, and at most 1 GiB. A write that exceeds an unknown quota halves the cache.
 
 use std::fs::File;
 use std::io;

@@ -5,6 +5,8 @@
 //!
 //! Nothing is created at home. Mount points, links and missing directories exist only in the node's FUSE
 //! server ([`afield_fuse_device::grafts`]).
+//!
+//! `/etc/ld.so.cache` is home's as of the job's start, plus the driver's libraries. `/dev` shows only the lent GPUs.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;

@@ -3,6 +3,9 @@
 //! Each device is represented by one byte of an empty memfd, which the node daemon's children share. A child
 //! reserves a device for its guests by taking a POSIX record lock on that byte. The kernel releases the lock
 //! however the child exits.
+//!
+//! Reservations thus cover all homes of one daemon. With a launcher such as `srun --gres=gpu:1`, each job has its own
+//! allocation, and `--queue` has no effect.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;

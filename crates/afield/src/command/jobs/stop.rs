@@ -2,6 +2,9 @@
 //!
 //! It chooses the jobs and waits for their end. The agents send the signals, because this process may itself be in one of the
 //! containers, where home's pids mean nothing.
+//!
+//! Inside a container it therefore returns at once, and looks for survivors of a restart only on connected nodes. A
+//! renamed project is recognized if its file system has birth times.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

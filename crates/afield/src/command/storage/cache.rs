@@ -4,6 +4,8 @@
 //! files of afield. It lists what remains, with the reason. In a shared home directory, the copy of afield
 //! goes with the last machine that has used it; one that a batch job has used stays. On a node by invitation,
 //! `--purge` does only what `node clear` does.
+//!
+//! A command such as `srun` may pick another machine than the one that has the files.
 
 use std::fs;
 use std::path::{Path, PathBuf};

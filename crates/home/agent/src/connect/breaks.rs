@@ -2,6 +2,9 @@
 //!
 //! A session [rests](crate::session::Rest) only with a node on the user's own ssh account, and only if it holds nothing that others may
 //! need, or whose access the user has limited. When the agent's idle time is over, it closes all other sessions, and stays for these.
+//!
+//! The agent does not stay for them once its program has been replaced, or a logout has removed the runtime directory.
+//! If home cannot report a session's end, the node keeps it until it expires or the next agent connects.
 
 use std::sync::Arc;
 use std::time::Duration;

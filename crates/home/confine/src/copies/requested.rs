@@ -1,6 +1,9 @@
 //! The copies that the user asks for with `--copy`.
 //!
 //! Nothing at home changes until the files of all volumes have been checked and have arrived.
+//!
+//! Nothing is copied if a pattern matches nothing, a path is a directory on only one side, or home's directory is
+//! read-only.
 
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, Metadata};

@@ -1,4 +1,7 @@
 //! Reads files from the node into a private directory, and renames them into place.
+//!
+//! `SIGKILL` leaves that directory, `.afield-copy-*`, in or above the volume's path, or in the state directory for a
+//! restricted node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;

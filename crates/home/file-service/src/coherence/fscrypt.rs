@@ -2,6 +2,8 @@
 //!
 //! Home asks for the status of each key before each frame. It keeps no descriptor for that, which would prevent an unmount.
 //! A version 1 key in a process's keyring has no status, so its directories count as locked, and are not cached.
+//!
+//! An attempt to lock a directory may report files in use until the session rests, or the agent has stopped.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

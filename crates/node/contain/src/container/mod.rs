@@ -23,6 +23,9 @@
 //!
 //! Jobs of one container are not protected from each other: a member can signal any other, as on one machine. It can also kill a job's
 //! init, which ends that job with 125, or stop it, which keeps home's signals other than `SIGKILL` from that job.
+//!
+//! Daemons can use a directory without waiting for home only while all running jobs of the container name it in `own`.
+//! `afield explain` counts their waits for files as those of each running job.
 
 mod host_name;
 mod init;

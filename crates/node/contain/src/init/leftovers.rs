@@ -4,6 +4,9 @@
 //!
 //! In a shared container, each job names the files that have appeared while it ran, and the last job keeps all. A `TMPDIR` that outlasts
 //! the container needs neither.
+//!
+//! If files in `/dev/shm` cannot be kept, the job fails with 125. Jobs that are not confined find the copies of
+//! confined ones in `/.afield/kept/confined-*`.
 
 use std::ffi::OsString;
 use std::fs;

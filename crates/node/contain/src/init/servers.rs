@@ -1,4 +1,6 @@
 //! Follows a member's listening socket, and tells the job's own servers from detached daemons.
+//!
+//! A process counts as detached once it has lost its parent, or has called `setsid` and has no terminal.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,6 +1,9 @@
 //! Finds the keys whose signals are also meant for the job's caller, such as a script.
 //!
 //! Home's terminal is raw, so only the job's knows what a key means. The deputy expects an answer for each key that it would take for a signal.
+//!
+//! The caller is spared if the job has turned those keys off, or runs another foreground group. Ctrl-C and Ctrl-Z act
+//! at home instead while the link is down, and as the first key after a notice about the link or about speed.
 
 use std::io;
 use std::os::fd::OwnedFd;

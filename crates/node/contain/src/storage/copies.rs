@@ -1,6 +1,9 @@
 //! The copies of the files that jobs have left, and their eviction, oldest first.
 //!
 //! Some file systems report freed space late. There, more copies than necessary can be evicted.
+//!
+//! Copies in memory take at most a quarter of `memory=`, are evicted before a job is killed for that limit, and end
+//! with the session.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

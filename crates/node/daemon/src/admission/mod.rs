@@ -25,6 +25,8 @@
 //! The limits need no privileges. CPUs are limited by affinity (a guest's `sched_setaffinity` is masked to
 //! the assigned CPUs). Guests are counted in memory shared by all session processes (quota is reserved before
 //! home is asked to fork). Memory is polled, more often as usage nears the limit.
+//!
+//! The file must belong to the node's user or root. Unless `spool` is 0, writes in flight may exceed it by 64 MiB.
 
 mod arrivals;
 mod hours;

@@ -3,6 +3,8 @@
 //!
 //! A privileged process gets a time namespace. An unprivileged one stays stopped until home's clocks have
 //! caught up. It waits at home, so the node is not needed during the pause.
+//!
+//! The privileges are `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
 
 use std::time::Duration;
 

@@ -5,6 +5,10 @@
 //! The node's kernel executes all I/O on that socket, and `guard` keeps it from reaching anything else.
 //!
 //! A socket stays at home once it is bound, listens, or is passed through a socket there.
+//!
+//! It also stays there if it has `O_ASYNC` or an option that the node does not set, or connects with `MSG_FASTOPEN`. A
+//! socket of the node stays there after a failed `connect`, and then cannot bind, listen or reach loopback. It can be
+//! passed only within its session.
 
 mod addresses;
 mod connect;
