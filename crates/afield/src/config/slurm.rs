@@ -1,5 +1,7 @@
 //! Nodes from Slurm: the machines of the allocation in which afield runs, and the launcher for use outside one.
 //!
+//! If a machine is in several components of a heterogeneous job, its node is the one that has the most CPUs there.
+//!
 //! # References
 //! srun(1), "OUTPUT ENVIRONMENT VARIABLES"
 

@@ -4,6 +4,8 @@
 //! reaches home once, and in order with everything else. A [copy](super::receipts) goes to the node's disk.
 //! This module only counts the capacity that is left.
 //!
+//! Writes to a terminal are spooled only if the user owns it, which is not the case after `su`.
+//!
 //! Other jobs wait while the spool arrives. So it is [allowed](Spool::allow) to grow only as fast as the link can carry it,
 //! and catching up takes about as long as the outage at most.
 //!

@@ -4,6 +4,8 @@
 //! The allocation's options describe the user's own tasks, and would reach the step in two ways: `srun` reads them from
 //! the environment, and the controller gives a step that names no GPUs the request of its whole job.
 //!
+//! If the machines have different numbers of GPUs, Slurm 22.05 may give a step only some of those on its machine.
+//!
 //! # References
 //! srun(1), "INPUT ENVIRONMENT VARIABLES"
 

@@ -3,6 +3,9 @@
 //! A program that is known to compute waits in `execve` until a node has a free CPU (see `throttle`). Any other process starts
 //! at home. Once it computes, it moves to a node, or is frozen until one has a free CPU.
 //!
+//! Ctrl-C and `timeout` end a program that waits, but the `timeout` of Python's `subprocess` begins only once the
+//! program has started.
+//!
 //! A process with children is left alone: it is usually waiting for them, and freezing it would freeze them too.
 //!
 //! While all nodes are full, one more process goes there every ten seconds, in case the others are waiting
