@@ -3,6 +3,28 @@
 //!
 //! Each record is one line of JSON, and supersedes earlier records for the same path or copied file. Later
 //! releases must be able to read the log, so fields may only be added, and must have defaults.
+//! A last line without a newline is ignored.
+//!
+//! | record | meaning |
+//! |---|---|
+//! | `{"entry": {path, original, hidden, initial, moved_to, successor}}` | jobs have changed home's file at `path` |
+//! | `{"copy": {number, path, original, initial}}` | `copies/NUMBER` stands for that inode, under all its names |
+//! | `{"touch": {id, rewrite}}` | `--keep` has begun to link, unlink or (`rewrite`) modify this inode at home |
+//!
+//! | field | value |
+//! |---|---|
+//! | `path` | an absolute path as a string or, if it is not UTF-8, as an array of bytes |
+//! | `hidden` | true if the file was removed or replaced, and false for a directory that was copied |
+//! | `moved_to` | optional: the path to which jobs have renamed the file, or the version that replaced it |
+//! | `successor` | optional: the name that this rename vacated, followed through later renames |
+//! | `original` | `id`, `mode`, `uid`, `gid`, `links`, `size`, `mtime` and `ctime` of home's file |
+//! | `id` | `device` as `[major, minor]`, `inode`, and the time `birth` |
+//! | `initial` | `null`, or the `mode`, `uid`, `gid` and `xattrs` with which the copy was created |
+//! | `xattrs` | empty, or the hexadecimal BLAKE3 hash of the attributes, sorted by name |
+//!
+//! Times are `[seconds, nanoseconds]`. In the hash, each name and value follows its length as 8 little-endian bytes.
+//! A value of `initial` that the copy still has stands for the original's. A file at `successor` becomes `moved_to` if
+//! that is removed, like an editor's backup.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};

@@ -1,7 +1,7 @@
 //! The on-disk store behind `afield run --scratch` and `afield changes`.
 //!
 //! A [`ScratchStore`] holds a tree of ordinary files that is laid over home's root directory, and a [`journal`] of
-//! the files at home that jobs have replaced or removed. `docs/internals/formats.md` specifies the format.
+//! the files at home that jobs have replaced or removed. `docs/internals/formats.md` specifies the layout.
 //!
 //! | module | purpose |
 //! |---|---|

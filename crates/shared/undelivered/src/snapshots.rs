@@ -3,6 +3,11 @@
 //! A session that ends first never gets that report, while its jobs may continue and write to the node's disk. Every file that differs
 //! from its snapshot at the next contact with the node therefore counts as a [stale read](crate::stale_reads). A snapshot is locked
 //! while its session has contact, and does not count then.
+//!
+//! A snapshot is `outages/NODE-HOST-ID.files` in the store of saved bytes, and its lock is an exclusive `flock`. `NODE`
+//! and `HOST` are the first 16 hexadecimal digits of the BLAKE3 hashes of the node's configured name and its host name.
+//! Each record ends with a zero byte. The first is the time at which the node will have ended the jobs, in seconds
+//! since the epoch. Each other one is `INODE:CTIME_SECONDS.NANOSECONDS` or `-` (already changed), a space, and a path.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

@@ -2,6 +2,8 @@
 //!
 //! Each record is a file of its own, so that agents and commands need no lock. It holds the modification time, a space and the path.
 //! Build tools go by that time, so a record applies for as long as it stays the same.
+//!
+//! The records are in `stale-reads` in the store of saved bytes, under any name. The time is `SECONDS.NANOSECONDS`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

@@ -5,7 +5,38 @@
 //!
 //! A record is found by the directory's path. If it was written for another directory at that path, or there is none, the
 //! project may have been renamed: the other records are then searched for copies that have left their directory for this one.
-//! `docs/internals/formats.md` describes the files.
+//! A record whose directory has left its path is renamed to `ID.old`, and is still searched.
+//!
+//! # Format
+//!
+//! This is version 2. The record is `copies/ID` in home's state directory, where `ID` is the volume's. A release leaves
+//! a record of a later version unchanged, and takes all files in that directory for the user's. The record is one JSON
+//! object, and is replaced by renaming `ID.new`. A process that changes the record or the copies holds an exclusive
+//! `flock` on `ID.lock`. `ID.stage` has the files of an automatic copy until they are complete.
+//!
+//! | field | value |
+//! |---|---|
+//! | `version` | 2 |
+//! | `directory` | the absolute path of home's directory, as `{"Unix":BYTES}` |
+//! | `identity` | that directory's `[inode number, birth time in nanoseconds or 0]`, or `null` if it did not exist |
+//! | `generation` | the number of automatic copies that have changed a file for the editor |
+//! | `is_reported` | whether a job has said that home has built there, since a file for the editor was last copied |
+//! | `files` | objects with the fields below; of several for one path, the last counts |
+//! | `outdated` | such objects for home's files that a result could not replace, one for each `node` with that result |
+//!
+//! | field of a file | value |
+//! |---|---|
+//! | `path` | relative to the directory, and in the same form |
+//! | `bytes`, `modified` | the copy's size, and its time as `[seconds, nanoseconds]` |
+//! | `digest` | the 32 bytes of the contents' BLAKE3 hash, or `null` if only `--copy` has selected the file |
+//! | `node` | the name of the node that had the file, or `null` if that is unknown or the project has been renamed |
+//! | `source_modified`, `source_mode` | the file's time and permission bits in the volume, or `null` if unknown |
+//! | `has_vanished` | whether no job has to say that the volume lacks the file |
+//!
+//! The next automatic copy dates the editor's files 2 + `generation` seconds after the epoch.
+//!
+//! Version 1 lacks `identity`, `outdated`, and the fields of a file after `digest`. The next copy rewrites it as
+//! version 2. The time of such a file's arrival, its `ctime`, then stands in for `source_modified`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -9,6 +9,7 @@
 //! | any other | after an event of a device, network interface, mount or watched file; otherwise once per second |
 //!
 //! Counters, sensors and settings change silently, so the contents of most files are never cached.
+//! A change to a cached one that raises no event shows within ten seconds.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
