@@ -26,6 +26,16 @@
 //!   checkpoint has peeked.
 //! * A socket pair has an urgent byte.
 //! * A socket pair has several messages, and a process that is not saved may have it open.
+//!
+//! Socket options are set again, except TCP's tuning, such as its congestion control or MPTCP. Those that need
+//! privileges, or that Linux does not reveal, are lost with a warning, which UDP over IPv6 always causes. A packet
+//! filter prevents the checkpoint, and a connection with kernel TLS is lost. A restored socket silently loses its own
+//! IPsec policy, and `SO_INQ` unless it had unread data. A restored UNIX connection has no name and another
+//! `SO_PEERCRED`, and a datagram pair forgets a `shutdown` for writing.
+//!
+//! A recreated unlinked file that is mapped becomes private, and cannot be linked. Pseudo-terminals lose unread data,
+//! with a warning. Reading a lost pipe or standard input fails with `ENOTCONN`, and writing with `EPIPE`. A restored
+//! script must signal its group with `kill 0` rather than `kill -- -$$`.
 
 mod channels;
 mod container;

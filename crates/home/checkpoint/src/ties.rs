@@ -2,6 +2,9 @@
 //!
 //! The first saved holder recreates the object, and the others borrow it. A checkpoint is refused where that is
 //! impossible: for a directory in `/proc`, and for an `epoll` instance that watches a signalfd or a file that its eldest holder lacks.
+//!
+//! Each process gets its own copy of a shared `epoll` instance from a checkpoint of 0.4.0, and may get one on a node
+//! with `--force`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -9,6 +9,8 @@
 //! A guest's connection is held by its deputy, so the connection survives migration and stays open while the
 //! node is unreachable. Once a second, the thread therefore checks which clients are guests on unreachable
 //! nodes, and reports them to the state machine.
+//!
+//! If the agent is killed, the holders of locks exit, and the next agent grants no locks for 12 s.
 
 mod agent;
 mod cached_locks;

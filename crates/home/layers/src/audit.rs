@@ -5,6 +5,8 @@
 //!
 //! Reads and writes are logged before the guest gets its reply. Logging a lookup is deferred until the
 //! process exits. If the file has been used by then, the lookup is omitted as redundant.
+//!
+//! If the log cannot be written, the job's requests fail with `EIO`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};

@@ -10,6 +10,10 @@
 //!
 //! In a scratch layer, a copied file has a new ctime, and a directory with changes has a link count of 1.
 //! inotify does not report the removal of a file that was never copied.
+//!
+//! A tree that is mounted twice has separate changes under each path. With `--scratch=PATH`, a rename or link across
+//! the boundary fails with `EXDEV`. `access` reports home's permissions even where the layer lets a job change other
+//! users' files.
 
 mod audit;
 mod encrypt;

@@ -4,6 +4,8 @@
 //! Rules apply to paths, so a job must not evade them by giving a file a new path. A hard link needs write
 //! access to both the old and the new path. A directory that contains a protected path cannot be renamed or
 //! replaced.
+//!
+//! Creating a device file fails for the same reason, and so does a path of over 4,095 bytes.
 
 use std::borrow::Cow;
 use std::ffi::CStr;

@@ -16,6 +16,12 @@
 //!
 //! A node that was presumed lost may reconnect. [`fence`] stops its late requests from reaching home's files.
 //! [`salvage`] saves the data that it stops after a deferred change has failed.
+//!
+//! Without `--retry`, a program does not run again once it has used the network, a UNIX socket, a FIFO, a device or
+//! record locks, or has read from the terminal or changed its modes. Nor does it once it has sent a signal, or received
+//! one other than `SIGCHLD`, `SIGWINCH` or those of job control. The same holds if it has closed an inherited
+//! descriptor and continued, has had a process at home, has lost its agent during a bulk transfer, or has been lost
+//! nine times. Even `--retry` does not rewind an input file whose offset another process has moved too.
 
 // Each test needs its own process. A child of another test would hold its files open until `execve`.
 #[cfg(test)]

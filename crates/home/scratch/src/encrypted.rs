@@ -2,6 +2,9 @@
 //!
 //! The names in a directory can be decrypted only with its IV file, and a long name only with its sidecar file.
 //! The IV is therefore copied along with its directory, and two directories with different IVs are never merged.
+//!
+//! An encrypted directory that a job has removed and recreated cannot be merged with home's version. The user must
+//! rename home's version with a job that has no `--scratch`, and then use `--keep --force`.
 
 use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;

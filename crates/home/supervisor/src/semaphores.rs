@@ -2,6 +2,8 @@
 //!
 //! A process can leave its semaphores [at home](afield_abi::semaphore) only if its deputy can map them. Python
 //! unlinks a semaphore as soon as it has created it, and without privilege a mapping yields no descriptor.
+//!
+//! Only the job's 192 newest semaphores from glibc's `sem_open` are held.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;

@@ -11,6 +11,10 @@
 //!
 //! Dating costs home several calls for each change, and makes a file look older to processes there. It is therefore used only for the jobs
 //! that keep asking for the attributes of what they have just changed.
+//!
+//! Dating starts after three such waits, and ends three seconds after the last `stat`. It needs ext4, XFS, btrfs,
+//! tmpfs, F2FS or ZFS with birth times, and a job that does not use `inotify`. The job keeps seeing the same ctime and
+//! directory size until the file changes or the process moves, because git and tar compare them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -4,6 +4,13 @@
 //! returns the lease when a second owner or a second open file appears.
 //!
 //! A lease makes a nonblocking `open` at home fail, so it lasts only while its job keeps locking the file.
+//!
+//! It ends with the job, or one to two seconds after the last lock. The file stays open at home until then, so a
+//! watcher sees `IN_CLOSE_WRITE` late, and once for several closes. `statfs` on an empty leased file may report the
+//! free space of a second ago.
+//!
+//! Locks wait for home while the file is open elsewhere, and for a second after another process has opened it. They
+//! also do if the user may not read and write the file as its owner, and under `--checkpoint-every`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

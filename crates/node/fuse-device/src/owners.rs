@@ -7,6 +7,11 @@
 //!
 //! A file that guests may see through another connection than its file system's is also found by its number alone. A file of the
 //! user's with the same number then gets its owner. Home's `Devices::number_space` decides which files these are.
+//!
+//! They are the files on a network or FUSE file system, devices that are mounted by themselves, and the user's files
+//! with another group in a job that has a private `/tmp`, `--scratch` or `--encrypt`. In a contained job without
+//! subordinate ids, every file appears to be the user's to `statx` with `AT_STATX_DONT_SYNC`, and to a thread under gdb
+//! or strace.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, StatxReply, edit_entries};
 use afield_link::identity::NumberSpace;

@@ -77,6 +77,16 @@
 //! A file system reports the device number of the enclosing one if it was mounted during the job, or is
 //! beyond the first 63. So do btrfs subvolumes that are not mount points, and all file systems on nodes
 //! before Linux 6.2.
+//!
+//! Other machines see a store to a mapped file before any message that follows it, and otherwise within 30 seconds.
+//! Stores reach home in the order of their addresses, and a failed one raises no `SIGBUS`. Writable shared mappings of
+//! over 64 MiB take space in the node's `TMPDIR` or `/var/tmp`. The data of an unnamed file in `/dev/shm` or of a
+//! private `/tmp` goes home when its descriptor leaves the node, a guest moves, or that space runs low.
+//!
+//! A write at home to a running program succeeds in the program's first second, in a contained job, or if the agent may
+//! not use `ptrace`. An `open` with `O_NONBLOCK` at home very rarely fails with `EAGAIN`, because home tests for other
+//! writers with a brief lease. `IN_DELETE_SELF` and `IN_CLOSE_NOWRITE` can be seconds late. `link` or `unlink` can fail
+//! with `ENOENT` for a name that another machine has just made.
 
 mod barrier;
 mod call_kind;

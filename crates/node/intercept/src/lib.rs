@@ -75,6 +75,20 @@
 //! named files in this way. `readlink` shows the former path and ` (deleted)` after a process at home has
 //! renamed the file. ACLs, `inotify` and socket addresses fail with `EOPNOTSUPP` if their path reaches a
 //! descriptor only through another link or `..`.
+//!
+//! Using an inherited `epoll` instance moves the process home. So does listing, seeking or locking a directory that was
+//! received, or is shared or locked. If the process cannot move, the call fails with `EOPNOTSUPP` or `ENOLCK`. To pass
+//! a directory that it has opened without `O_PATH`, a guest moves home first, which it cannot while it holds a lock on
+//! a directory.
+//!
+//! If a reader leaves during a large transfer, `sendfile` to a pipe raises `SIGPIPE` one call early, and a write to a
+//! UNIX socket can fail with `ECONNRESET` instead of raising it. `connect` with `SO_SNDTIMEO` fails with `EINTR` if the
+//! process leaves home meanwhile, and a contained job ignores that timeout. A peer may notice a `close` or a UDP
+//! datagram only after the call has returned. If home has named network namespaces, `ip` also prints "Peer netns
+//! reference is invalid". X11 clients send images over the socket, unless the server runs on the same node.
+//!
+//! On an unprivileged node, root's `su` fails, and `PR_SET_DUMPABLE`, as in `ssh-agent`, moves the process home. If it
+//! must stay, the call has no effect, and afield warns.
 
 mod affinity;
 mod async_reads;

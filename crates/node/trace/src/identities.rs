@@ -14,6 +14,13 @@
 //! |---|---|---|---|
 //! | an open directory, as `find` does during a walk | is refused | uses the embedded node | uses the embedded node |
 //! | an open file, outside its stacks, as `tail -F` and SQLite do | uses the embedded node | uses the embedded node | uses the embedded node |
+//!
+//! The search misses numbers in other forms, such as Python's integers. Its result is ignored for a call that needs
+//! home, and in a drain if there is no embedded node. Guests get a table if they or their ancestors have moved, with
+//! `--portable` or `--checkpoint-every`, and on an unprivileged node without subordinate ids.
+//!
+//! On nodes before Linux 6.2, and in btrfs subvolumes that are not mount points, a move also changes inode numbers. A
+//! process with such a directory open cannot leave home.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -53,6 +53,14 @@
 //! | hard limits above those of the agent or the node | They are reduced to those. |
 //! | owner ids above 65535, on a node with subordinate ids | An unprivileged user sees 65534. |
 //!
+//! After `SIGSTOP`, a guest runs on for up to 0.1 s plus the link's latency. It may see a file change before a signal
+//! that was sent earlier. A `gdbserver` that writes to a pipe within the job needs `--on home`.
+//!
+//! `ps` at home also shows helpers whose names begin with `afield:`, and a defunct thread in each deputy. `lsof` and
+//! `fuser` there show most of a guest's descriptors, up to two seconds late. A guest's `/proc/PID/task/TID/children` is
+//! empty if it is opened relative to `task` or `TID`, and lists the children from before a move under the main thread.
+//! On a node with another page size, `stat` and `statm` of a process at home count home's pages.
+//!
 //! # Locks
 //!
 //! Callbacks for injected system calls run, and are dropped, after the mutex that stores them is released, because they may call

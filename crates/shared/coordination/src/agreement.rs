@@ -12,6 +12,8 @@
 //! Feed input with [`handle_message`](Agreement::handle_message) and
 //! [`handle_disconnect`](Agreement::handle_disconnect), then call [`poll`](Agreement::poll) until it returns
 //! `None`.
+//!
+//! A holder that loses its majority terminates its command within 9 s, and the next waiter gets the lock after 12 s.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -28,6 +28,11 @@
 //!
 //! Any queued descriptor could refer to the process's pipes and files, so these then stay at home, and a move
 //! from a node waits if the socket belongs to the same job.
+//!
+//! `F_GETFL` may omit `O_NOFOLLOW` for a file that has been moved or passed to another machine. After a group has
+//! moved, an `epoll` instance stops watching a file at home when the guest that has registered it closes it. A watcher
+//! can get an early `IN_CLOSE_WRITE` when a guest leaves a node, if guests map, lock or have several writers of the
+//! file. Between nodes, it also can if the job can run again or has layers.
 
 pub mod capture;
 pub mod open_files;

@@ -45,6 +45,15 @@
 //! |---|---|
 //! | has more registers | is refused if a signal stack is smaller than about 7.5 KiB, or the dynamic linker is not recognized |
 //! | saves registers in another layout | may wait for a signal handler to return; with Go, musl or generated code, a finished one can seem to be running |
+//!
+//! Such a move can damage a program that has stored the size of the `XSAVE` area, or a thread that has used AVX-512 and
+//! is binding a symbol. It can also damage a running signal handler that has switched to another coroutine, or lies
+//! deeper than 8 MiB in its thread's stack or 256 KiB in another. On Arm, a handler that is suspended in another
+//! coroutine can crash at its return after several moves.
+//!
+//! A process cannot leave home if it may share memory with one that may not be inspected. It cannot return while its
+//! deputy is being traced, or if home's kernel denies a step such as executing the program. Its threads must keep their
+//! ids if its glibc's threads or locks have an unknown layout.
 
 pub mod affinity;
 mod arch;

@@ -3,6 +3,9 @@
 //! A thread's robust list gives its robust mutexes exactly, so their owner can be corrected if the thread gets another id.
 //! Other locks are recognized only by their layout, and might be data or another process's. They delay a move instead. So does
 //! a thread that is acquiring or releasing a robust mutex, because it has its id in a register.
+//!
+//! A lock that is not a robust mutex is overlooked if it lies beyond the first 4 MiB of a shared mapping, or in a file
+//! that counts as data. A restore from a checkpoint updates no lock in a mapped file.
 
 use std::io;
 

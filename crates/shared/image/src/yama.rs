@@ -6,6 +6,8 @@
 //!
 //! The ancestor stays stopped throughout, or its `wait` would report the descendant's stops. The thread's exit detaches
 //! from the descendant, even if that has never stopped.
+//!
+//! This fails once all such ancestors have exited, or if the descendant has its own seccomp filter or pid namespace.
 
 use std::fs::File;
 use std::io;

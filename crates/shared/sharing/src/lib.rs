@@ -18,6 +18,9 @@
 //! Only a single process without a descriptor of a mapped memfd is pre-copied. A memfd that a process at home
 //! shares with a guest keeps that process at home. At home, a group has only processes that the user may
 //! inspect. The descriptor of a file that is locked, or not yet mapped, stays with the deputy.
+//!
+//! For a memfd or a file in `/dev/shm`, a group also includes the processes that have the file open and, while it has a
+//! name, their descendants. After a group's move, the pipes and sockets between its members pass through home.
 
 mod address_space;
 mod descriptors;

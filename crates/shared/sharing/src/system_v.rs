@@ -11,6 +11,8 @@
 //! * its parent or child with the same command name is that creator or last user; or
 //! * its program or one of its libraries imports the calls for semaphores or queues, and such an object has
 //!   been used since the process started, or by a process that still runs.
+//!
+//! A user that bypasses the shared C library, or has not used the object yet, can be overlooked.
 
 use std::ffi::OsStr;
 use std::fs::File;

@@ -1,4 +1,6 @@
 //! Chooses machines for guests that have to leave their node, because it drains or is short of memory.
+//!
+//! A guest is never sent to a restricted node on which it has not been before.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! If an ancestor has the file too, the saved processes have probably just inherited it, as every child of `make` does its jobserver.
 //! That is only reported. Any other holder, such as an orphan, takes part in their work, and prevents the checkpoint.
+//!
+//! There is also only a warning if a child is left out, if a periodic checkpoint finds a shared file that has a name,
+//! or if a guest is saved without the rest of its job.
 
 use std::cell::OnceCell;
 use std::collections::HashSet;

@@ -2,6 +2,11 @@
 //!
 //! An undo log, if there is one, gives the steps back to the checkpoint. The open and mapped files are then
 //! compared, as those steps would leave them, with their saved state.
+//!
+//! A longer file is cut back if it was open only for writing at its end. The restore is refused if a file that was open
+//! for writing is shorter, except a log with `O_APPEND`, if one has changed despite a record lock, or if a directory
+//! that was being listed has been replaced. It fails if a file other than standard output or error is missing. Any
+//! other change causes a warning.
 
 use std::collections::HashSet;
 use std::fs::File;

@@ -12,6 +12,10 @@
 //!
 //! A directory stays encrypted under every path that a rename or a bind mount gives it. If a job reaches the
 //! ciphertext in another way, changing a directory that has a `gocryptfs.diriv` fails with `ENOKEY`.
+//!
+//! Encrypted directories must not be nested, or contain the `--audit` log or the `--scratch-dir`. Each behaves like a
+//! mount point, and using another directory that takes its place fails with `ENOKEY`. A write that finds the disk full
+//! is undone. Processes at home cannot be given a descriptor of an encrypted file.
 
 mod directory;
 mod handle;

@@ -7,6 +7,9 @@
 //! Removed files over 1 MiB, or with other links or extended attributes, are retained by a hard link, which
 //! counts in `st_nlink`. Others, and those on another file system than the log, come back as copies. Other
 //! processes' changes are recognized by identity, size and modification time.
+//!
+//! Logging stops at 4 GiB or four million entries. A job that resumes by itself overlooks OFD locks, because they could
+//! be its own.
 
 mod directory;
 mod handles;

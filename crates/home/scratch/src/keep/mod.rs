@@ -10,6 +10,9 @@
 //!
 //! Nothing is deleted, at home or in the store, before all changes are durable. A failure is undone by the
 //! same code that recovers from a crash.
+//!
+//! When root keeps changes, new files in root's directories belong to root, and those in the user's to the user. A
+//! directory that has gained entries at home is never removed, and `chattr` flags are not applied.
 
 mod check;
 pub(crate) mod plan;

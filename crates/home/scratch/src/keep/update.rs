@@ -1,5 +1,8 @@
 //! Modifies a file at home in place, where replacing it would break hard links or change its owner, or where
 //! only its attributes change. The former data is first copied into the store.
+//!
+//! Other processes wait meanwhile, because of a lease. `--keep` needs `--force` if it cannot get one: for a file that
+//! stays open for ten seconds, for another user's file, and on most network file systems.
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -2,6 +2,8 @@
 //!
 //! Home gives a holder only the names. Their inode numbers and types come from home's first listing, or from a prefetched one, which
 //! also brings the attributes that `ls -l` needs. For a name that guests have changed since, they come from its cached entry.
+//!
+//! The order may differ from home's, so a process cannot move in the middle of such a listing.
 
 use std::collections::BTreeMap;
 

@@ -7,6 +7,10 @@
 //!
 //! Reading a table blocks while its process is in `execve`, so a thread that serves guests must take its census
 //! [without links](Census::without_links).
+//!
+//! A move overlooks a memfd in transit, a hard link in another directory, and a process that may not be inspected, is
+//! no close relative and has mapped none of the object's pages. A checkpoint overlooks all descriptors in transit, and
+//! all processes that may not be inspected.
 
 use std::cell::OnceCell;
 use std::collections::HashSet;

@@ -2,6 +2,9 @@
 //!
 //! Nothing reports a mapping at home, so `/proc` is searched while such a file may have a writer there. Lock memory then ends the
 //! guests' jobs. For an unknown file, the processes of one job gather at home, and different jobs get a warning.
+//!
+//! The search misses a user that is brief, another user's process, another agent's guest, and another client of a
+//! shared file system.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;

@@ -17,6 +17,9 @@
 //!   before.
 //!
 //! If the child's node is lost, a message says that its CPU time is missing from the parent's totals.
+//!
+//! A guest's last writes are also refused if it was being stopped when it took its first record lock. Refused writes
+//! can end other jobs that map the same file.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

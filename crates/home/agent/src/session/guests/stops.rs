@@ -3,6 +3,13 @@
 //! The kernel reports a stop only to the parent, and never a new priority. A parent that is a deputy forwards
 //! the `SIGCHLD`, so its children need no polling while it sends nothing. Any other deputy that sleeps costs one system call
 //! in each round, which has to stay cheap for a thousand jobs.
+//!
+//! A stopped deputy still completes its unlock, and nothing overtakes its guest's output. If a debugger prevents either
+//! for 60 seconds, the job ends with 125.
+//!
+//! A `SIGCONT` can be lost at the instant when an earlier `SIGTTIN` or `SIGTTOU` takes effect at home, or a `SIGTSTP`
+//! that was itself simultaneous with another signal or a move. So can a stop at the end of a move home, if the program
+//! handles or blocks `SIGCONT` and has one pending.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;

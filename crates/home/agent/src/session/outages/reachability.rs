@@ -4,6 +4,9 @@
 //! the default action of the signals that terminate or stop a job.
 //!
 //! Timeouts use a clock that is paused while home is suspended. After that, its network needs time to come up.
+//!
+//! In the first two minutes after home wakes, only build steps run again, and a spread job's limit of 60 s no longer
+//! applies. A refused connection proves that a node is gone only if no tunnel, proxy or NAT lies in between.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};

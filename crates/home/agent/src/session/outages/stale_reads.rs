@@ -1,4 +1,7 @@
 //! Warns of files that guests have opened from the cache after a change that an outage had held up.
+//!
+//! There is no warning if the change was delayed by less than a second, nor for a file that was already open or has
+//! been removed, a symbolic link or a directory listing. Renaming a directory above the file ends the warning.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

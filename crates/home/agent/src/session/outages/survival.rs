@@ -3,6 +3,9 @@
 //! A shutdown sends `SIGTERM` to the agent, the deputies and ssh at once. Jobs that can act without home outlast that only if the node
 //! hears nothing more: neither their signals, nor that their terminals and pipes have closed. But their daemons can remove their locks
 //! only over a link. So a session that has work is left as a whole, since the work may need the daemons, and an idle one reconnects.
+//!
+//! An idle session logs in again for up to five seconds. Jobs of a session with work still end if their own `SIGTERM`
+//! reaches the node before the agent gets one, or if the link stays up and does not use ssh.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

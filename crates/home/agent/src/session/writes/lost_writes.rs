@@ -7,6 +7,10 @@
 //! [deferred request](afield_link::deferred) that fails.
 //!
 //! The data is not lost: the [receipt](super::receipts) makes the node keep it.
+//!
+//! A writer cannot move until it has got its error. A build step of a spread job runs again instead of ending the job.
+//! A first process that has moved home runs on, and exits with 125 instead of 0. If it has already exited, the next
+//! `afield ps` or job without `--spread` reports the failure.
 
 use std::io;
 use std::path::Path;
