@@ -76,7 +76,7 @@ impl Agent {
     pub fn log_in(&self, nodes: &[NamedNode], need: Need) -> Result<(), Failure> {
         let mut nodes = nodes.to_vec();
         nodes.retain(|node| matches!(node.place, Place::Ssh(..)));
-        let is_foreground = |terminal| rustix::termios::tcgetpgrp(terminal) == Ok(rustix::process::getpgrp());
+        let is_foreground = afield_home_sys::process::is_in_foreground;
         if nodes.is_empty() || !File::open("/dev/tty").is_ok_and(is_foreground) {
             return Ok(());
         }

@@ -143,7 +143,7 @@ struct StatusLine {
 impl StatusLine {
     fn show(&mut self, position: &Position) {
         let mut stderr = std::io::stderr();
-        let style = match rustix::termios::tcgetpgrp(&stderr) == Ok(rustix::process::getpgrp()) {
+        let style = match afield_home_sys::process::is_in_foreground(&stderr) {
             _ if progress::is_disabled() => Style::Quiet,
             true => Style::InPlace,
             // A background job would overwrite the shell's prompt.

@@ -47,7 +47,7 @@ pub(crate) fn describe(
             .collect()
     };
     containment.sockets = select(|file| rustix::net::sockopt::socket_type(file).is_ok());
-    containment.terminals = select(is_controlling);
+    containment.terminals = select(process::is_controlling_terminal);
     containment.leads_group = process::group(Pid::NONE) == Pid::current().to_rustix();
 
     let is_interactive = [0, 1].iter().all(|number| containment.terminals.contains(number));
@@ -55,14 +55,14 @@ pub(crate) fn describe(
     containment
 }
 
-pub(crate) fn is_controlling(file: BorrowedFd<'_>) -> bool {
-    termios::tcgetsid(file).is_ok_and(|session| Ok(session) == rustix::process::getsid(None))
-}
-
 /// Gives standard input its own open file if the job will take the terminal. A read is always waiting there, and writes to the
 /// same open file would then wait for home too.
 pub(crate) fn separate_input() {
-    if [stdin(), stdout()].into_iter().all(is_controlling) && open_if_free().is_some() {
+    if [stdin(), stdout()]
+        .into_iter()
+        .all(process::is_controlling_terminal)
+        && open_if_free().is_some()
+    {
         // A failure costs only time.
         let _ = File::open("/dev/tty").map(dup2_stdin);
     }

@@ -13,7 +13,6 @@ use afield_home_sys::interrupt::Flag;
 use afield_home_sys::object;
 use afield_home_sys::signals::only;
 use afield_link::contain::MODES_BYTES;
-use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags};
 
 use crate::signals::Signals;
@@ -111,8 +110,7 @@ impl Terminal {
         let Some(terminal) = open_controlling() else {
             return;
         };
-        let in_foreground = rustix::termios::tcgetpgrp(&terminal)
-            .is_ok_and(|group| Some(group) == afield_home_sys::process::group(Pid::NONE));
+        let in_foreground = afield_home_sys::process::is_in_foreground(&terminal);
         if device_of(&terminal) != Some(self.device) || !in_foreground {
             return;
         }

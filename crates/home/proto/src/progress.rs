@@ -12,7 +12,7 @@ use afield_link::frame::Frame;
 use afield_linux::Timer;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::termios::{LocalModes, tcgetattr, tcgetpgrp, tcgetwinsize};
+use rustix::termios::{LocalModes, tcgetattr, tcgetwinsize};
 
 use crate::channel::{ChannelError, Incoming, Received};
 
@@ -42,7 +42,7 @@ pub fn is_disabled() -> bool {
 /// Returns whether standard error is a terminal with control sequences, which no editor, pager or other job is using.
 fn may_draw() -> bool {
     !is_disabled()
-        && tcgetpgrp(io::stderr()) == Ok(rustix::process::getpgrp())
+        && afield_home_sys::process::is_in_foreground(io::stderr())
         && tcgetattr(io::stderr()).is_ok_and(|modes| modes.local_modes.contains(LocalModes::ICANON))
         && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }

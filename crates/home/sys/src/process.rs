@@ -602,6 +602,18 @@ pub fn session(pid: Pid) -> Option<rustix::process::Pid> {
     rustix::process::Pid::from_raw(unsafe { libc::getsid(pid.as_raw()) }.max(0))
 }
 
+/// Returns whether `file` is the caller's controlling terminal, even if the session lies outside this pid namespace.
+pub fn is_controlling_terminal(file: BorrowedFd<'_>) -> bool {
+    // SAFETY: the call takes only an integer.
+    let of_terminal = unsafe { libc::tcgetsid(file.as_raw_fd()) };
+    of_terminal >= 0 && rustix::process::Pid::from_raw(of_terminal) == session(Pid::NONE)
+}
+
+/// Returns whether the caller's process group is known to be in the foreground of `terminal`.
+pub fn is_in_foreground(terminal: impl AsFd) -> bool {
+    rustix::termios::tcgetpgrp(terminal).is_ok_and(|foreground| Some(foreground) == group(Pid::NONE))
+}
+
 /// Waits until a signal that is being sent to a process group has reached all members.
 pub fn await_group_signals() {
     // `setpgid` takes the kernel's task list lock, which the sender holds, and then fails for this group.

@@ -191,3 +191,14 @@ END
     assert_eq!(arena.output(script), "0\n7\n");
     arena.expect_clean();
 }
+
+/// The inherited session has the ID 0 too.
+#[test]
+fn a_contained_job_has_a_terminal_in_a_session_from_another_pid_namespace() {
+    afield_e2e::require(&["script", "unshare"]);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
+    let script = r#"echo 'afield run --on node --contain test -t 0; echo $? > status; afield agent stop --force' > job
+        script -qec 'unshare -pf --mount-proc sh job' /dev/null >&2; cat status"#;
+    assert_eq!(arena.output(script), "0\n");
+    arena.expect_clean();
+}

@@ -59,7 +59,7 @@ fn ask_about_priority(choices: &mut [NodeAdd], settings: &Settings) -> Result<()
 
 /// Asks the user, for whom an empty line means `suggestion`. Returns false unless this is the foreground of a terminal.
 fn agrees(question: &str, suggestion: bool) -> Result<bool, Failure> {
-    let is_foreground = rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
+    let is_foreground = afield_home_sys::process::is_in_foreground(io::stdin());
     if !is_foreground || !io::stderr().is_terminal() {
         return Ok(false);
     }

@@ -252,7 +252,7 @@ fn has_signal(deputy: &DeputyEntry) -> bool {
 }
 
 fn is_daemon(session: &Session, deputy: &DeputyEntry) -> bool {
-    let leader = |pid: Pid| rustix::process::getsid(pid.to_rustix()).ok();
+    let leader = afield_home_sys::process::session;
     let has_first = session.guests.deputy(deputy.job).is_some();
     !has_first || leader(deputy.pid) != leader(deputy.job)
 }

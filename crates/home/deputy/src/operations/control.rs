@@ -18,7 +18,7 @@ pub(super) fn control(worker: &mut Worker<'_>, operation: &Operation) -> Outcome
     let command = operation.argument as u32;
     if command == libc::TIOCSIG as u32
         && relayed_terminal::is_taken()
-        && relayed_terminal::is_controlling(operation.file())
+        && afield_home_sys::process::is_controlling_terminal(operation.file())
     {
         return Outcome::plain(
             relayed_keys::answer(worker, &operation.channel, operation.offset).map(|()| 0),

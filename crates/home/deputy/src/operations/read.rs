@@ -98,7 +98,8 @@ fn may_stop_early(operation: &Operation) -> bool {
 
 /// Executes a guest's read from a terminal. The read runs on a worker thread, because it may block.
 fn read_terminal(workers: &Arc<Workers>, operation: Operation) {
-    let keyboard = Keyboard::open().filter(|_| relayed_terminal::is_controlling(operation.file()));
+    let keyboard =
+        Keyboard::open().filter(|_| afield_home_sys::process::is_controlling_terminal(operation.file()));
     // A request from the node also shows that the link works.
     if !keyboard.as_ref().is_some_and(Keyboard::is_lent) {
         relayed_terminal::set(Modes::Raw);

@@ -10,7 +10,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use rustix::process::{Signal, getppid, getsid, kill_process};
+use afield_home_sys::process::session;
+use afield_linux::Pid;
+use rustix::process::{Signal, getppid, kill_process};
 
 /// Precedes an unanswered prompt in the login's standard error.
 pub(super) const UNANSWERED: &str = "no terminal for ssh's prompt";
@@ -85,7 +87,7 @@ pub fn answer(prompt: &str) -> io::Result<bool> {
     // If ssh has exited, the parent is a reaper outside the login's session.
     if !is_local
         && let Some(ssh) = getppid()
-        && getsid(Some(ssh))? == getsid(None)?
+        && session(ssh.into()) == session(Pid::NONE)
     {
         // The agent reads the messages as soon as ssh has ended. If the write kills this process, ssh stays stopped.
         kill_process(ssh, Signal::STOP)?;
