@@ -17,7 +17,7 @@ mod nodes;
 pub mod ports;
 mod show;
 pub mod slurm;
-mod spelling;
+pub mod spelling;
 pub mod views;
 
 use std::collections::BTreeMap;

@@ -22,7 +22,7 @@ pub const NAME: &str = afield_view::project_file::NAME;
 pub const IGNORE_VARIABLE: &str = "AFIELD_NO_PROJECT";
 
 /// The only place outside the project where it can have volumes. Go keeps its outputs there.
-const CACHES: &str = "~/.cache";
+pub(super) const CACHES: &str = "~/.cache";
 
 /// The keys of the file. Paths are relative to its directory.
 #[derive(Debug, Default, Deserialize)]

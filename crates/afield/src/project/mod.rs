@@ -1,12 +1,9 @@
-//! A project's `afield.toml`: its format, its approval, and the proposal for a new one.
+//! A project's `afield.toml`: its format, its approval, and what `afield init` proposes for it.
 
 mod approvals;
 pub mod copy_patterns;
-mod editor_outputs;
 mod file;
 pub mod git;
-mod lock_files;
-mod makefile;
 mod pattern_warnings;
 pub mod proposal;
 pub mod tracked;

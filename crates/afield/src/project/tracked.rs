@@ -1,4 +1,7 @@
 //! Keeps the volumes of an `afield.toml` from hiding files that git or Jujutsu tracks. In the job, they would take those for deleted.
+//!
+//! The check runs neither program. It covers linked worktrees, Jujutsu's workspaces, and the repository that `GIT_DIR`, `GIT_WORK_TREE`
+//! and `GIT_INDEX_FILE` select.
 
 use std::path::{Path, PathBuf};
 

@@ -22,10 +22,9 @@ const SHARED: &str = "-oControlPath=../../master";
 pub const COMMIT: &str =
     "git add -Af && git -c gc.auto=0 -c user.name=bench -c user.email=bench@example.invalid commit -qm bench";
 
-/// Approves the proposed `afield.toml`. If `afield init` recognizes no project, this follows its advice. cargo's lock files are
-/// proposed only below `HOME`, where a user has them.
-const APPROVE: &str = r#"mkdir -p "$HOME" && ln -sfn "$CARGO_HOME" "$HOME/.cargo" && "$AFIELD" init --approve ||
-    { [ ! -e afield.toml ] && printf '%s\n' 'contain = "project"' 'own = ["."]' > afield.toml && "$AFIELD" init --approve; }"#;
+/// Approves the proposed `afield.toml`. cargo's lock files are proposed only below `HOME`, where a user has them.
+const APPROVE: &str =
+    r#"mkdir -p "$HOME" && ln -sfn "$CARGO_HOME" "$HOME/.cargo" && "$AFIELD" init --approve"#;
 
 /// The cost of one command.
 #[derive(Debug, Clone, Copy)]

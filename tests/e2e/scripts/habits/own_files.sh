@@ -20,4 +20,4 @@ refuses 'cat: .*private' job cat ~/private
 
 rm afield.toml
 says '"~/tools/.package-cache"' env CARGO_HOME="$HOME/tools" afield init
-(cd; touch setup.py; says '# own = ' afield init)
+(cd; touch setup.py; refuses 'is your home directory' afield init; test ! -e afield.toml)

@@ -43,6 +43,17 @@ fn own_may_name_files_below_the_home_directory() {
 }
 
 #[test]
+fn init_offers_to_add_its_proposals_to_a_file() {
+    in_project(script!("habits/amending.sh"));
+}
+
+#[test]
+fn init_finds_the_directories_of_real_build_tools() {
+    require(&["cmake", "make", "meson", "ninja"]);
+    in_project(script!("habits/build_directories.sh"));
+}
+
+#[test]
 fn misplaced_patterns_get_warnings() {
     in_project(script!("habits/patterns.sh"));
 }

@@ -4,13 +4,15 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
+use afield_link::secure::files;
 use afield_text::printable;
 
 use crate::cli::Init;
 use crate::config::Settings;
 use crate::failure::{Failure, about};
 use crate::output::output;
-use crate::project::{Approval, NAME, Project, ProjectFile, path_of, proposal};
+use crate::project::proposal::{self, Amendment};
+use crate::project::{Approval, NAME, Project, ProjectFile, path_of};
 
 pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
@@ -23,10 +25,11 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
         })?,
         None => match offer_copy(&directory, choice)? {
             Some(copy) => write(copy)?,
-            None => write(ProjectFile {
-                bytes: proposal::propose(&directory)?.into(),
-                root: directory,
-            })?,
+            None => {
+                let root = proposal::root_for(&directory)?;
+                let bytes = proposal::propose(&root).into();
+                write(ProjectFile { root, bytes })?
+            }
         },
     };
     let name = file.name();
@@ -45,13 +48,19 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
         afield_proto::print_notice(format!("{name}: {warning}"));
     }
 
-    if file.approval(settings)? == Approval::Valid
+    let is_approved = file.approval(settings)? == Approval::Valid
         || choice.approve
-        || asks(&format!("Apply {name} to your jobs in this project?"))? == Some(true)
-    {
+        || asks(&format!("Apply {name} to your jobs in this project?"))? == Some(true);
+    if is_approved {
         file.set_approved(true, settings)?;
+    }
+    if let Some(amended) = offer_amendment(&file, &project, choice)?.filter(|_| is_approved) {
+        amended.set_approved(true, settings)?;
+    }
+
+    if is_approved {
         output(&format!(
-            "{name} is approved; to run a job without it, use `afield run --no-project`\n"
+            "{name} is approved; `afield run --no-project` ignores it\n"
         ))
     } else {
         output(&format!(
@@ -60,10 +69,13 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     }
 }
 
+fn show_indented(text: &str) -> Result<(), Failure> {
+    text.lines()
+        .try_for_each(|line| output(&format!("    {}\n", printable(&line.replace('\t', " ")))))
+}
+
 fn show(file: &ProjectFile, project: &Project) -> Result<(), Failure> {
-    for line in file.text().lines() {
-        output(&format!("    {}\n", printable(&line.replace('\t', " "))))?;
-    }
+    show_indented(&file.text())?;
 
     // Escapes can disguise these in the text.
     let entries = project.own.iter().map(|entry| entry.get_ref());
@@ -72,6 +84,33 @@ fn show(file: &ProjectFile, project: &Project) -> Result<(), Failure> {
         output(&format!("`own` also applies outside the project, to {path}\n"))?;
     }
     Ok(())
+}
+
+/// Shows the proposals that `file` lacks. Returns the new file if the user has had them added.
+fn offer_amendment(
+    file: &ProjectFile,
+    project: &Project,
+    choice: &Init,
+) -> Result<Option<ProjectFile>, Failure> {
+    let Some(amendment) = Amendment::of(file, project) else {
+        return Ok(None);
+    };
+
+    let name = file.name();
+    output("\nFor this project, afield also proposes:\n")?;
+    show_indented(&amendment.additions)?;
+    output("\n")?;
+    if choice.approve || asks(&format!("Add this to {name}?"))? != Some(true) {
+        return Ok(None);
+    }
+
+    // The question may have been open for a long time.
+    if ProjectFile::find(&file.root)?.is_none_or(|now| now.root != file.root || now.bytes != file.bytes) {
+        bail!("{name} has changed meanwhile, so nothing was added: run `afield init` again");
+    }
+    files::replace(&file.path(), &amendment.file.bytes)?;
+    output(&format!("wrote {name}\n"))?;
+    Ok(Some(amendment.file))
 }
 
 /// In a linked worktree, returns a copy of the main checkout's file, unless the user declines it.

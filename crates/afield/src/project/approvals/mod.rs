@@ -2,7 +2,8 @@
 //!
 //! An approval is for certain bytes at a path, as long as that path has the same [`owner`]. It also covers the same bytes at the
 //! same place in the other [checkouts](Checkout) of a repository. The [entries](entry) are beside the configuration, where no
-//! confined job can write.
+//! confined job can write. A worktree counts only if the user owns it and the repository lists it, so a copied one does not, and a
+//! moved one needs `git worktree repair`.
 
 mod entry;
 mod owner;

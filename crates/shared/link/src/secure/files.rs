@@ -143,7 +143,7 @@ pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
 }
 
 /// Atomically replaces a file's contents, preserving its owner, its mode and symbolic links to it.
-fn replace(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let write = |file: &mut File| {
         file.write_all(bytes)?;

@@ -3,19 +3,16 @@
 //! A build directory also holds the whole sources of fetched dependencies, which can have tens of thousands of headers. Of
 //! those that CMake's FetchContent unpacks, only the public ones are proposed.
 
-use std::path::Path;
+use super::List;
+use super::outputs::Output;
 
-/// The files of projects that are built with a C or C++ compiler.
-const PROJECTS: [&str; 3] = ["CMakeLists.txt", "configure.ac", "meson.build"];
+/// An editor reads one build tree, and the file takes only so many patterns.
+const VOLUMES_MAX: usize = 8;
 
-/// The volumes of other tools in such a project, besides hidden and shared ones.
-const OTHER_VOLUMES: [&str; 2] = ["target", "node_modules"];
-
-const HEAD: &str = "
-# After each job, afield copies these files from the volume to this machine, so that your editor finds them.
-# It does not if you also build in that directory on this machine.
-# CMake writes compile_commands.json if you configure with -DCMAKE_EXPORT_COMPILE_COMMANDS=ON.
-copy = [
+const COMMENT: &str = "
+# After each job, afield copies these files from the volume for your editor,
+# unless you also build in that directory on this machine. CMake writes
+# compile_commands.json only with -DCMAKE_EXPORT_COMPILE_COMMANDS=ON.
 ";
 
 /// Each line's prefix, its patterns below the volume, and what they are for.
@@ -47,23 +44,24 @@ const LINES: [(&str, &[&str], &str); 4] = [
     ),
 ];
 
-/// Returns the key for the proposed `volumes` of the project in `root`, or nothing if it needs none.
-pub fn propose<'a>(root: &Path, volumes: impl IntoIterator<Item = &'a str>) -> String {
-    let is_compiled = PROJECTS.iter().any(|name| root.join(name).exists());
-    let is_build = |volume: &&str| {
-        is_compiled && !volume.starts_with(['~', '.', '!']) && !OTHER_VOLUMES.contains(volume)
-    };
+/// Returns the patterns for the proposed `volumes`, each of which is given with its entry.
+pub(super) fn propose(volumes: &[(String, Output)]) -> List {
+    // A pattern that begins with this sign is an exclusion.
+    let builds = volumes
+        .iter()
+        .filter(|(entry, output)| output.has_headers && !entry.starts_with('!'));
 
     let mut lines = String::new();
-    for volume in volumes.into_iter().filter(is_build) {
+    for (volume, _) in builds.take(VOLUMES_MAX) {
         for (prefix, patterns, why) in LINES {
             let quote = |pattern: &&str| toml::Value::from(format!("{prefix}{volume}/{pattern}")).to_string();
             let entries = Vec::from_iter(patterns.iter().map(quote));
             lines += &format!("    {}, # {why}\n", entries.join(", "));
         }
     }
-    match lines.is_empty() {
-        true => lines,
-        false => format!("{HEAD}{lines}]\n"),
+    List {
+        key: "copy",
+        comment: COMMENT,
+        lines,
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! A build directory's locks are in its volume. `Cargo.lock` is a source file, which must not get a lease.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use super::outputs::GRADLE;
+use super::{Entry, cargo, has_any, path_variable, text_of};
 use crate::config::node_directories::target_of;
 
 const CARGO: [&str; 3] = [".package-cache", ".package-cache-mutate", ".global-cache"];
@@ -25,12 +26,20 @@ const GRADLE_PROJECT: [&str; 4] = [
 
 const GRADLE_WRAPPER: &str = "gradle/wrapper/gradle-wrapper.properties";
 
-pub fn of_cargo() -> Vec<String> {
-    below(tool_directory("CARGO_HOME", "~/.cargo"), &CARGO)
+pub(super) fn of_project(root: &Path) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    if has_any(root, &[cargo::MANIFEST]) {
+        let paths = below(tool_directory("CARGO_HOME", "~/.cargo"), &CARGO);
+        entries.extend(paths.into_iter().map(|path| (path, "cargo's locks")));
+    }
+    if has_any(root, &GRADLE) {
+        entries.extend(of_gradle(root).into_iter().map(|path| (path, "Gradle's locks")));
+    }
+    entries
 }
 
 /// Without a wrapper the version is unknown, and the files that depend on it are left out.
-pub fn of_gradle(root: &Path) -> Vec<String> {
+fn of_gradle(root: &Path) -> Vec<String> {
     let mut all = below(tool_directory("GRADLE_USER_HOME", "~/.gradle"), &GRADLE_USER);
     all.extend(below(Some(".gradle".into()), &GRADLE_PROJECT));
 
@@ -42,15 +51,6 @@ pub fn of_gradle(root: &Path) -> Vec<String> {
     all.into_iter().filter_map(with_version).collect()
 }
 
-/// A file that cannot be read only goes without a proposal.
-pub(super) fn text_of(path: &Path) -> String {
-    // Opening a FIFO would block.
-    let file = path
-        .is_file()
-        .then(|| File::open(path).and_then(afield_text::file::read));
-    afield_text::file::decode(&file.and_then(Result::ok).unwrap_or_default())
-}
-
 fn below(directory: Option<String>, names: &[&str]) -> Vec<String> {
     let paths = |directory| names.iter().map(move |name| format!("{directory}/{name}"));
     directory.into_iter().flat_map(paths).collect()
@@ -58,8 +58,7 @@ fn below(directory: Option<String>, names: &[&str]) -> Vec<String> {
 
 /// Returns a tool's directory as `afield.toml` names it, or `None` if that is not below `~`.
 fn tool_directory(variable: &str, default: &str) -> Option<String> {
-    let given = std::env::var_os(variable).filter(|value| !value.is_empty());
-    let Some(path) = given.map(|value| target_of(&PathBuf::from(value))) else {
+    let Some(path) = path_variable(variable).map(|path| target_of(&path)) else {
         return Some(default.to_owned());
     };
     if path == target_of(default.as_ref()) {
