@@ -28,6 +28,8 @@ pub const ICECC_PAUSE: Duration = Duration::from_secs(4);
 #[serde(rename_all = "lowercase")]
 pub enum Contender {
     Native,
+    // Home without its nodes, and so with fewer CPUs than the others.
+    Alone,
     Afield,
     Distcc,
     #[value(alias = "icecream")]
@@ -40,7 +42,7 @@ impl Contender {
     /// Returns the programs that must be installed, starting with the one that wraps the compiler.
     fn programs(self) -> &'static [&'static str] {
         match self {
-            Self::Native | Self::Afield => &[],
+            Self::Native | Self::Alone | Self::Afield => &[],
             Self::Distcc => &["distcc", "distccd"],
             Self::Icecc => &["icecc", "iceccd", "icecc-scheduler"],
             Self::Dask => &["dask", "ssh"],
@@ -48,7 +50,7 @@ impl Contender {
         }
     }
 
-    /// Returns those of `suitable` that are in `named`, or all installed ones if `named` is empty.
+    /// Returns those of `suitable` that are in `named`, or all installed ones but `Alone` if `named` is empty.
     pub fn select(suitable: &[Self], named: &[Self]) -> Result<Vec<Self>, Failure> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let is_missing =
@@ -56,7 +58,7 @@ impl Contender {
         let mut selected = Vec::new();
         for &contender in suitable
             .iter()
-            .filter(|one| named.is_empty() || named.contains(one))
+            .filter(|one| named.is_empty() && **one != Self::Alone || named.contains(one))
         {
             match contender.programs().iter().find(is_missing) {
                 None => selected.push(contender),
@@ -95,7 +97,7 @@ pub struct Build {
 impl Build {
     pub(super) fn row(&self, figure: &Figure, native_seconds: Option<f64>) -> String {
         let link = match (self.contender, figure.mbit) {
-            (Contender::Native, _) => "-".to_owned(),
+            (Contender::Native | Contender::Alone, _) => "-".to_owned(),
             (_, Some(mbit)) => format!("{} ms, {mbit} Mbit/s", figure.delay_ms),
             (_, None) => format!("{} ms", figure.delay_ms),
         };
@@ -148,7 +150,7 @@ impl Setup<'_> {
         let (mut contenders, mut daemons) = (contenders.to_vec(), Vec::new());
         contenders.retain(|&contender| {
             let started = match (contender, self.tree.compiler()) {
-                (Contender::Native | Contender::Afield, _) => return true,
+                (Contender::Native | Contender::Alone | Contender::Afield, _) => return true,
                 (Contender::Dask | Contender::Parallel, _) | (_, None) => return false,
                 (Contender::Distcc, Some(_)) => peers::start_distcc(self.testbed),
                 (Contender::Icecc, Some(compiler)) => peers::start_icecc(self.testbed, compiler),
@@ -163,7 +165,7 @@ impl Setup<'_> {
             if index > 0 {
                 // The session would keep its estimates of the previous link's latency and rate.
                 run(&mut self.testbed.afield(&["agent", "stop", "--force"])?, None)?;
-                contenders.retain(|&contender| contender != Contender::Native);
+                contenders.retain(|&contender| !matches!(contender, Contender::Native | Contender::Alone));
             }
             self.testbed.set_links(line);
             let mut order = contenders.repeat(self.options.runs as usize);

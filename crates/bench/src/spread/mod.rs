@@ -69,7 +69,7 @@ pub struct SpreadOptions {
         conflicts_with = "delay"
     )]
     links: Vec<Link>,
-    /// For `spread` and `capacity`: what to compare [default: all that are installed]
+    /// For `spread` and `capacity`: what to compare; `alone` builds on home's CPUs only [default: the others that are installed]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     pub contenders: Vec<Contender>,
     /// For `spread` and `capacity`: the number of compilations or workers [default: by the number of CPUs]
@@ -242,6 +242,7 @@ fn measure(
     let nodes = options.nodes.map(|nodes| nodes as usize);
     let builders = [
         Contender::Native,
+        Contender::Alone,
         Contender::Afield,
         Contender::Distcc,
         Contender::Icecc,
