@@ -46,7 +46,7 @@
 //! | prefetching | `file_service::files::prefetch`, `file_client::caches::prefetch` |
 //! | process groups, limits and names cached on the node | `context::facts`, `agent::process::facts` |
 //! | users and capabilities | `daemon::sandbox`, `fuse_device::owners`, `intercept::credentials` |
-//! | round trips by cause and path (`afield explain`) | `proto::trips`, `agent::stats`, `agent::session::reports::explain`, `agent::placement::advice` |
+//! | round trips by cause and path (`afield explain`) | `proto::trips`, `agent::stats`, `agent::session::reports::explain`, `agent::process::advice` |
 //! | the status line, summary, timeline and event log | `supervisor::report`, `agent::session::reports::event_log` |
 //! | guests with idle priority on a busy node | `daemon::{priority, starvation, dying}`, `agent::session::reports::starvation` |
 //! | load reports | `daemon::load`, `linux::machine`, `agent::connect::load` |

@@ -21,6 +21,8 @@ pub struct Facts {
     pub search_path: Option<OsString>,
     /// The variable `TMPDIR`.
     pub temporary: Option<OsString>,
+    /// Whether an `afield.toml` has been looked for.
+    pub seeks_project: bool,
     pub project: Option<Found>,
     /// For a job that may fall back, the notice that says why no node takes it.
     pub absence: Option<String>,
@@ -44,10 +46,10 @@ pub enum Whereabouts {
 impl Facts {
     pub fn gather(arguments: &Run, settings: &Settings) -> Result<Self, Failure> {
         let directory = std::env::current_dir().ok();
+        let seeks_project =
+            !arguments.no_project && !project::is_ignored()? && !Path::new(SANDBOX_MARK).exists();
         let project = match &directory {
-            Some(directory)
-                if !arguments.no_project && !project::is_ignored()? && !Path::new(SANDBOX_MARK).exists() =>
-            {
+            Some(directory) if seeks_project => {
                 // Another user's file in `/tmp` must stop no job.
                 let ignore = |error: &_| print_notice(format!("ignoring {error}"));
                 locate(directory, settings).inspect_err(ignore).unwrap_or(None)
@@ -59,6 +61,7 @@ impl Facts {
             directory: directory.unwrap_or_else(|| "/".into()),
             search_path: std::env::var_os("PATH"),
             temporary: std::env::var_os("TMPDIR"),
+            seeks_project,
             project,
             absence: fallback::absence(arguments, settings)?,
         })

@@ -17,6 +17,7 @@ mod plan;
 mod preflight;
 mod project;
 mod queue;
+mod remedies;
 mod resources;
 pub mod retry;
 mod start;

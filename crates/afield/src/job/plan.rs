@@ -39,11 +39,13 @@ pub struct Plan {
     pub keeps_tmpdir: bool,
     /// The directory of the project whose file applies.
     pub project: Option<PathBuf>,
+    /// Whether a project's file is only missing, and not turned off or left out.
+    pub may_get_project: bool,
     pub copies: Vec<Selection>,
     /// The canonical paths of the directories that the job holds.
     pub own: Vec<PathBuf>,
-    /// Whether any of them is this job's choice, and not only a setting.
-    pub owns: bool,
+    /// The entries of the project's key `own`, as they are written.
+    pub own_entries: Vec<String>,
     pub stay: bool,
     pub jobs: Option<Jobs>,
     pub retries: u32,
@@ -131,7 +133,7 @@ pub fn plan(
         } else {
             own_directories(&arguments.own, &settings, &added)?
         },
-        owns: !arguments.own.is_empty() || !added.own.is_empty(),
+        own_entries: added.own_entries,
         stay: arguments.stay || container.is_some() || !settings.scheduling.compute_at_home.value,
         jobs: arguments.jobs,
         retries,
@@ -150,6 +152,7 @@ pub fn plan(
         keeps_tmpdir: container.as_ref().is_some_and(|it| !it.is_apart)
             && temporary::is_kept(facts, added.root.as_deref(), &view),
         project: added.root,
+        may_get_project: facts.seeks_project && facts.project.is_none(),
         copies: added.copies,
         settings,
         layers,

@@ -12,6 +12,8 @@
 //! | a symbolic link in a path, or a file in place of a directory | that path |
 //! | `--no-network`, or a restricted node without `network` | the ports |
 //! | `--publish` or `--home-port` | each entry that has one of their ports, without a message |
+//!
+//! A job fails if a volume hides home's copy of its program. Only the command itself is checked, so `time target/debug/app` is not.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -46,6 +48,8 @@ pub struct Additions {
     pub volumes: Vec<PathBuf>,
     pub copies: Vec<Selection>,
     pub own: Vec<PathBuf>,
+    /// As they are written.
+    pub own_entries: Vec<String>,
     pub container: Option<Container>,
 }
 
@@ -148,6 +152,7 @@ impl Merger<'_> {
                 .iter()
                 .filter_map(|entry| self.locate(entry.get_ref(), true))
                 .collect(),
+            own_entries: Vec::from_iter(project.own.iter().map(|it| it.get_ref().display().to_string())),
             container: self.container(&project)?,
         })
     }

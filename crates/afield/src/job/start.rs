@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
-use afield_proto::messages::{Holdings, Remedies};
+use afield_proto::messages::Holdings;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::print_notice;
 use afield_supervisor::Spread;
@@ -16,7 +16,7 @@ use afield_view::notice_history::NoticeHistory;
 use super::at_home::{execute, natively, spread, supervised};
 use super::plan::Plan;
 use super::queue::{self, Assignment};
-use super::{devices, gradle, nested, periodic, preflight, retry, summary, view};
+use super::{devices, gradle, nested, periodic, preflight, remedies, retry, summary, view};
 use crate::config::{Settings, Source, Target};
 use crate::contact::choice::resolve_any;
 use crate::failure::Failure;
@@ -133,17 +133,10 @@ fn job(
         containment.is_shell = plan.is_shell;
     }
     let has_checkpoints = plan.periodic.checkpoint_every.is_some();
-    // These are the options that the job would accept in addition to its own.
-    let remedies = Remedies {
-        contain: plan.runs_once && containment.is_none(),
-        // Any other node needs its owner's grant, or may be another machine next time.
-        node_volume: plan.runs_once && matches!(node.place, Place::Ssh(..)) && !view.has_layers(),
-        spread: view.is_plain() && !plan.stay && !plan.owns && !has_checkpoints,
-    };
 
     Ok(Job {
         containment,
-        remedies,
+        remedies: remedies::of(plan, &view),
         view,
         program: None,
         command: plan.command.clone(),

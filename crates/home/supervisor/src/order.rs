@@ -129,7 +129,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         holdings: None,
         copies: Vec::new(),
         wants_advice: false,
-        remedies: Default::default(),
+        remedies: None,
         rerun: Some(Policy {
             automatic: true,
             retries: order.retries,

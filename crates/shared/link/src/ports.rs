@@ -65,6 +65,8 @@ impl Ports {
 pub enum PortReport {
     Published(PortPair),
     NotPublished(PortPair, Errno),
+    /// One of the job's servers listens on this port, which is not published, and has had no connection.
+    Unreachable(u16),
     /// The job has tried to connect to these ports of its loopback, and nothing listens there.
     Refused(Vec<u16>),
 }

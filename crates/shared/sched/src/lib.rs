@@ -28,7 +28,7 @@ pub use load::Load;
 pub use locality::{FileHolders, FileUse};
 pub use planner::{
     Activity, Loss, NodeId, Obstacle, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket,
-    WORKER_CPU_MIN, mostly_waits,
+    WORKER_CPU_MIN,
 };
 pub use precopy::PrecopyRounds;
 pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};

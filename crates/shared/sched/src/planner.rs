@@ -25,7 +25,7 @@ mod waiting;
 mod workers;
 
 pub use moves::{Obstacle, Relocation};
-pub use waiting::{Loss, mostly_waits};
+pub use waiting::Loss;
 pub use workers::{Activity, WORKER_CPU_MIN};
 
 /// A node's id, assigned by [`Planner::node`].

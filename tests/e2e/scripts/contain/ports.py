@@ -45,6 +45,13 @@ def hold(port):
     servers[port] = socket.create_server((LOOPBACK, port))
 
 
+def connect_to_itself(port):
+    client = servers["client"] = socket.socket()
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    client.bind((LOOPBACK, port))
+    client.connect((LOOPBACK, port))
+
+
 def spawn(port, before="", after="", **options):
     """Starts a server in another process, which runs statements around its `listen`."""
     program = f"from ports import *\n{before}\nserver = socket.create_server((LOOPBACK, {port}))\n{after}\n"
@@ -296,6 +303,27 @@ def hint():
     job = Job("--contain", "--no-network")
     assert job(f"fetch({missed})") is None
     assert job.end() == ""
+
+
+def unreachable():
+    published, used, daemon, waiting, second = free_ports(5)
+    quiet, job = Job("--contain", "--quiet"), Job("--contain", f"--publish={published}")
+    quiet(f"listen({waiting})")
+
+    # The port has its connection before any server listens on it.
+    job(f"connect_to_itself({used}), listen({used}), listen({published}), listen()")
+    job(f"spawn({daemon}, start_new_session=True)")
+    job(f"listen({waiting}), listen({second})")
+    hint = job.message("--publish")
+    port = waiting if str(waiting) in hint else second
+    assert f"`--publish {port}`, or `publish = [{port}]`" in hint, hint
+
+    open("stop", "w").close()
+    assert (job.end(), quiet.end()) == ("", "")
+
+    job = Job("--contain", f"--publish={port}")
+    job(f"listen({port})")
+    assert (fetch(port), job.end()) == ("job", "")
 
 
 def without_network():

@@ -32,47 +32,6 @@ a_job_stays_on_its_node() {
     ! has_logged ' move '
 }
 
-no_advice_owns_what_editors_change() {
-    echo 'set -C; until [ -e enough ]; do : > $1/$((i += 1)); done' > create
-    mkdir -p one/.git/objects other/.hg
-    on_terminal metadata 'sh create one/.git/objects' &
-    on_terminal checkout 'sh create other' &
-    for name in metadata checkout; do await grep -s 'mostly waits' $name >&2; done
-    touch enough
-    wait
-
-    ! grep -e --own -e --node-volume metadata checkout
-}
-
-a_waiting_job_names_a_remedy() {
-    echo 'set -C; until [ -e enough ]; do : > $1/$((i += 1)); done' > create
-    echo 'until [ -e enough ]; do sync create create create create; done' > flush
-    cat > serve.py <<'END'
-import os, socket
-server = socket.create_server(("127.0.0.1", 0))
-while not os.path.exists("enough"):
-    with socket.create_connection(server.getsockname()): server.accept()[0].close()
-END
-    mkdir other
-    on_terminal redirected 'sh create other 2> errors' &
-    on_terminal reading "sh -c 'until [ -e enough ]; do read -r line; done' 0< create" &
-    on_terminal creating 'sh create out' &
-    on_terminal forking "sh -c 'until [ -e enough ]; do (:); done'" &
-    on_terminal serving 'python3 -S serve.py' &
-    on_terminal syncing 'sh flush' &
-    on_terminal staying '--stay sh flush' &
-    for name in creating forking serving syncing staying; do await grep -s 'mostly waits' $name >&2; done
-    touch enough
-    wait
-
-    grep -F '`afield run --own out --on node sh create out`' creating
-    grep -F "afield run --contain --on node sh -c 'until [ -e enough ]; do (:); done'" forking
-    grep -F 'afield run --contain' serving
-    grep 'for fsync.*`afield run --spread --on node sh flush`' syncing
-    grep 'for fsync.*nearer node' staying
-    [ "$(cat redirected errors reading creating forking serving syncing staying | grep -c afield)" = 5 ]
-}
-
 a_forced_move_is_announced_once() {
     on_terminal said "sh -ec 'unshare -U true; unshare -U true'"
     [ "$(grep -c 'unshare (.*) has moved home from node: unshare is possible only there' said)" = 1 ]

@@ -144,7 +144,7 @@ impl Arena {
             relay: None,
             neighbour: Mutex::default(),
             // Otherwise a terminal would show more on a slow machine.
-            long_timers: vec!["progress"],
+            long_timers: vec!["progress", "advice"],
             short_timers: Vec::new(),
             environment: Vec::new(),
             masked_features: None,

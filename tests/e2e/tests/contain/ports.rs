@@ -7,7 +7,10 @@ use crate::common::restricted;
 /// Runs a function of `ports.py`.
 fn scenario(mode: Mode, function: &str) {
     require(&["python3"]);
-    let mut arena = Arena::with_node(mode);
+    run(Arena::with_node(mode), function);
+}
+
+fn run(mut arena: Arena, function: &str) {
     arena.write("ports.py", script!("contain/ports.py"));
 
     let node = arena.node_pid().map_or("embedded", |_| "node");
@@ -29,7 +32,16 @@ modes! {
     };
     auto_publishes_no_daemon: |mode| scenario(mode, "daemons");
     a_refusal_names_the_option_once: |mode| scenario(mode, "hint");
+    an_unreachable_server_gets_one_hint [remote];
     a_restricted_node_gets_only_named_ports [remote];
+}
+
+fn an_unreachable_server_gets_one_hint(mode: Mode) {
+    require(&["python3"]);
+    let mut arena = Arena::new(mode);
+    arena.shorten_timer("advice");
+    arena.start_node();
+    run(arena, "unreachable");
 }
 
 fn a_restricted_node_gets_only_named_ports(mode: Mode) {

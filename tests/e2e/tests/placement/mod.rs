@@ -2,6 +2,7 @@
 
 mod compilers;
 mod drain;
+mod hints;
 mod pools;
 mod scale;
 mod spread;

@@ -1,4 +1,4 @@
-//! Work that mostly waits on a distant node stays there and says why, unless its job is spread.
+//! Work that mostly waits on a distant node stays there, unless its job is spread.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use afield_e2e::{Arena, Mode, require, script};
 
 /// Runs a function of the script at home.
 fn check(function: &str) {
-    require(&["perl", "script", "cc", "python3", "unshare"]);
+    require(&["perl", "script", "cc", "unshare"]);
     let mut arena = Arena::with_node(Mode::TCP);
     arena.start_delay(Duration::from_millis(25));
     arena.write("configure", include_str!("../../programs/configure.sh"));
@@ -26,8 +26,6 @@ macro_rules! scenarios {
 
 scenarios! {
     a_job_stays_on_its_node
-    a_waiting_job_names_a_remedy
-    no_advice_owns_what_editors_change
     a_forced_move_is_announced_once
     a_summarized_job_gets_signals
     a_spread_process_follows_its_phases

@@ -86,7 +86,7 @@ fn meaning(cause: Cause) -> &'static str {
             "The node had to ask whether a cached file is still current. It does so after a change,\n  and on file systems that home cannot watch."
         }
         Cause::Change => {
-            "The job created, renamed, removed or locked a file, which only home can confirm. To avoid\n  that, name the directory with --node-volume or --own, or in afield.toml."
+            "The job created, renamed, removed or locked a file, which only home can confirm. Most changes\n  in a project need not wait after `afield init`."
         }
         Cause::HomeCall => {
             "The job used something that exists only at home, such as a file in /proc, or \"a descriptor\n  of home's\": a socket, the terminal or an inherited pipe. A job with --contain has fewer of these."

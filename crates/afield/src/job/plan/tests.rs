@@ -37,6 +37,7 @@ fn outline(words: &str) -> String {
         Approval::Valid
     };
     let facts = Facts {
+        seeks_project: true,
         directory: root.clone(),
         search_path: None,
         temporary: None,

@@ -20,6 +20,7 @@ use afield_dial::nodes::NodeError;
 use afield_home_sys::thread::spawn;
 use afield_hub::CoordinationUsage;
 use afield_jobs::{Freezer, JobQueue};
+use afield_link::shortcuts::Shortcut;
 use afield_link::wire;
 use afield_linux::Pid;
 use afield_pause_points::PausePoint;
@@ -35,7 +36,7 @@ use afield_view::View;
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
 use crate::migration::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
-use crate::placement::advice;
+use crate::process::advice::Adviser;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::{Supervisor, SupervisorOptions};
@@ -612,14 +613,14 @@ impl Listener {
                     request.spawn.devices.get_or_insert_default();
                 }
 
-                if request.wants_advice && request.place != Place::Embedded {
-                    job.announces_move.store(true, Ordering::Relaxed);
-                    advice::watch(
-                        &session,
-                        &job,
-                        &request,
-                        self.migrator.connections.options.prefetch_policy.disabled,
-                    );
+                if request.place != Place::Embedded {
+                    job.announces_move.store(request.wants_advice, Ordering::Relaxed);
+                    if let Some(mut remedies) = request.remedies.take() {
+                        let disabled = self.connections.options.prefetch_policy.disabled;
+                        remedies.own &= !disabled.contains(Shortcut::Delegation);
+                        job.adviser
+                            .get_or_init(|| Adviser::new(&job, &request, remedies, state));
+                    }
                 }
                 let reservations = (admission, loan, claim, chosen, busy);
                 if let Err(error) =

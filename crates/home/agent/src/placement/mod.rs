@@ -1,6 +1,5 @@
 //! Decides where jobs run: reports the nodes' load to supervisors, and brings home the guests that share memory.
 
-pub(crate) mod advice;
 mod pool;
 pub(crate) mod readers;
 pub(crate) mod rendezvous;

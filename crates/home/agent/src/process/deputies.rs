@@ -376,8 +376,8 @@ impl DeputyEntry {
 
     /// Counts a round trip in which the guest waits for `operation` at home. `bytes` is the request size.
     pub fn count_home_call(&self, operation: Operation, bytes: usize) {
-        if let Some(waits) = &mut *self.job_record.waits.lock() {
-            waits.add(Cause::HomeCall, operation, None);
+        if let Some(adviser) = self.job_record.adviser.get() {
+            adviser.count(Cause::HomeCall, operation, None);
         }
         tracing::trace!(
             target: "afield_agent::session::requests",

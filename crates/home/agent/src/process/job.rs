@@ -1,6 +1,7 @@
 //! The state that all processes of a job share.
 
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,13 +18,13 @@ use afield_streams::table::Exit;
 use afield_sync::{Mutex, rank};
 use afield_view::ShownDenials;
 
+use super::advice::Adviser;
 use super::copies::Copies;
 use super::refusals::Refusals;
 use super::servers::ServerUse;
 use super::supervisor::Supervisor;
 use super::tenant::Tenant;
 use crate::stats::now_ms;
-use crate::stats::waits::Waits;
 
 /// State shared by all processes of a job.
 #[derive(Debug)]
@@ -39,8 +40,8 @@ pub struct Job {
     pub(crate) started_ms: u64,
     pub(crate) exited: Mutex<ExitedTotals, rank::JobTotals>,
     pub(crate) paths: Mutex<Paths>,
-    /// The recent waits, while the user may yet be notified of them.
-    pub(crate) waits: Mutex<Option<Waits>>,
+    /// Set if the job may get hints.
+    pub(crate) adviser: OnceLock<Adviser>,
     /// Whether to notify the user when a process next has to come home.
     pub(crate) announces_move: AtomicBool,
     /// Whether any process of the job, other than its first, has called `execve`.
@@ -112,7 +113,7 @@ impl Job {
             started_ms: now_ms(),
             exited: Mutex::default(),
             paths: Mutex::default(),
-            waits: Mutex::default(),
+            adviser: OnceLock::new(),
             denials: ShownDenials::default(),
             refusals: Mutex::default(),
             announces_move: AtomicBool::new(false),
@@ -133,6 +134,13 @@ impl Job {
             server_use: OnceLock::new(),
             copies: OnceLock::new(),
         })
+    }
+
+    /// Returns the warnings and the hint for the job's end. This walks those of home's directories that `may_have_outputs`.
+    pub(crate) fn closing_notices(&self, may_have_outputs: impl Fn(&Path) -> bool) -> Vec<String> {
+        let mut notices = self.server_warnings(may_have_outputs);
+        notices.extend(self.adviser.get().and_then(|adviser| adviser.hint(self)));
+        notices
     }
 
     /// Returns whether the job may be on two machines without being spread.

@@ -1,5 +1,6 @@
 //! The agent's records of deputies, jobs and supervisors. None of them refers to a session.
 
+pub(crate) mod advice;
 pub(crate) mod copies;
 pub(crate) mod daemons;
 pub(crate) mod deputies;

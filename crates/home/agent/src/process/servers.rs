@@ -72,7 +72,7 @@ impl ServerUse {
 
 impl Job {
     /// Returns the warnings for the job's end. This walks those of home's directories that `may_have_outputs`.
-    pub(crate) fn server_warnings(&self, may_have_outputs: impl Fn(&Path) -> bool) -> Vec<String> {
+    pub(super) fn server_warnings(&self, may_have_outputs: impl Fn(&Path) -> bool) -> Vec<String> {
         self.server_use.get().map_or_else(Vec::new, |server| {
             let directories = server.directories.iter().filter(|it| may_have_outputs(it));
             directories.filter_map(|it| server.warning(it)).collect()

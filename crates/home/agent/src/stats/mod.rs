@@ -3,7 +3,6 @@
 pub(crate) mod file_trips;
 pub(crate) mod measure;
 pub(crate) mod returned;
-pub(crate) mod waits;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -238,7 +238,7 @@ fn request(program: &str) -> RunRequest {
         holdings: None,
         copies: Vec::new(),
         wants_advice: false,
-        remedies: Default::default(),
+        remedies: None,
         directory: false,
         spawn,
         states: Vec::new(),

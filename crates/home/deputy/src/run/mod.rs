@@ -71,9 +71,9 @@ pub struct Job {
     pub holdings: Option<afield_proto::messages::Holdings>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
-    /// Whether to say on the job's terminal if the job mostly waits for home.
+    /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
-    pub remedies: afield_proto::messages::Remedies,
+    pub remedies: Option<afield_proto::messages::Remedies>,
     /// The policy for restarting the job if its node or the agent fails. With `None`, the side effects that
     /// matter for a restart are not recorded.
     pub rerun: Option<Policy>,
@@ -468,7 +468,7 @@ impl Attempt<'_> {
             holdings: self.job.holdings.clone(),
             copies: self.job.copies.clone(),
             wants_advice: self.job.wants_advice,
-            remedies: self.job.remedies,
+            remedies: self.job.remedies.clone(),
             directory: snapshot.directory_fd.is_some(),
             states: snapshot.inventory.initial_states(),
             spawn: snapshot.spawn(program, arguments),

@@ -34,7 +34,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use self::job::Job;
 use crate::{Cluster, Freezer};
 
-/// Maximum number of waiting jobs.
+/// Maximum number of waiting jobs, each a process of about 1.3 MB. They may also take only three quarters of the agent's descriptors.
 const WAITING_MAX: u64 = 16_384;
 
 /// Maximum total bytes of command lines in a listing of the job queue. The whole listing must fit into one

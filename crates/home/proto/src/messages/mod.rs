@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 
 pub use self::deputy::{FromDeputy, LockRecord, LockRequest, LossCause, Lost, RestoreSpec, ToDeputy};
 pub use self::requests::{
-    Answer, Holdings, Recovery, Remedies, Request, Retirement, RunRequest, SANDBOXES_MAX,
+    Answer, Holdings, ProjectSettings, Recovery, Remedies, Request, Retirement, RunRequest, SANDBOXES_MAX,
 };
 pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage, ToSupervisor};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 48;
+pub const PROTOCOL: u32 = 49;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -202,9 +202,10 @@ pub struct RunRequest {
     pub holdings: Option<Holdings>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
-    /// Whether to say on the job's terminal if the job mostly waits for home.
+    /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
-    pub remedies: Remedies,
+    /// `None` if the job gets no hints at all.
+    pub remedies: Option<Remedies>,
     /// True if a descriptor of the job's working directory is attached to this request. The agent needs the
     /// descriptor when the directory cannot be reached by path.
     pub directory: bool,
@@ -282,10 +283,22 @@ pub enum Answer {
     Retirement(Retirement),
 }
 
-/// The options that could be added to a job's command line, and so may be suggested.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+/// The settings that a job would accept in addition to its own, and that a hint may therefore suggest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Remedies {
     pub contain: bool,
-    pub node_volume: bool,
-    pub spread: bool,
+    pub own: bool,
+    /// Whether it could run without afield.
+    pub home: bool,
+    /// `None` if only options can give it a setting.
+    pub project: Option<ProjectSettings>,
+}
+
+/// The `afield.toml` that applies to a job, or that would if it existed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ProjectSettings {
+    /// The canonical path of its directory.
+    pub root: OsString,
+    /// The entries of its key `own`, as they are written.
+    pub own: Vec<String>,
 }

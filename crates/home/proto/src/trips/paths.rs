@@ -99,6 +99,11 @@ impl Paths {
         }
     }
 
+    /// Returns each row's path, whether it is the total of a tree, and its round trips by operation.
+    pub fn operations(&self) -> impl Iterator<Item = (&str, bool, &BTreeMap<Operation, u64>)> {
+        (self.0.iter()).map(|(key, row)| (key.path.as_str(), key.is_tree, &row.operations))
+    }
+
     /// Returns the rows, most round trips first.
     pub fn lines(&self) -> Vec<PathLine> {
         let mut rows: Vec<_> = self.0.iter().collect();

@@ -22,6 +22,7 @@ mod servers;
 mod services;
 mod ssh_agent;
 mod terminal;
+mod unreachable;
 mod watches;
 
 use std::convert::Infallible;

@@ -1,8 +1,7 @@
 //! Makes a job's servers reachable on home's loopback.
 //!
-//! `--publish` binds home's port for the whole job. The ports of `afield.toml` and of `auto` follow the job's servers instead. Only a
-//! job that has such ports has its `listen` intercepted. That call returns when home listens too, so whatever the server then says
-//! finds the port open.
+//! `--publish` binds home's port for the whole job. The ports of `afield.toml` and of `auto` follow the job's servers instead. A
+//! server's `listen` then returns when home listens too, so whatever the server says next finds the port open.
 //!
 //! | case | result |
 //! |---|---|
@@ -28,6 +27,7 @@ use super::Init;
 use super::calls::{self, EXECUTE, SUCCESS, Verdict};
 use super::connections::{LOOPBACKS, RETRANSMISSION_TIME_MAX};
 use super::servers::Server;
+use super::unreachable::{self, Unreachable};
 use crate::messages::{Bound, ToRelay};
 
 /// How often a published server is examined. Nothing reports that a socket has been closed.
@@ -45,6 +45,7 @@ pub(super) struct Publishing {
     ports: Ports,
     /// Held while home binds or closes a port, so that a new server cannot collide with its predecessor.
     state: Mutex<State>,
+    pub unreachable: Unreachable,
 }
 
 struct State {
@@ -74,7 +75,13 @@ impl Publishing {
                 publications: HashMap::new(),
                 substitutes: HashMap::new(),
             }),
+            unreachable: Unreachable::default(),
         }
+    }
+
+    /// Returns the job's first process, until it has ended.
+    pub fn first(&self) -> Option<Pid> {
+        self.state.lock().first
     }
 
     fn named_ports(&self) -> impl Iterator<Item = &PortPair> {
@@ -203,6 +210,18 @@ pub(super) fn listen(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         return EXECUTE;
     };
 
+    let publishing = &init.publishing;
+    let bound = net::getsockname(&socket)
+        .ok()
+        .and_then(|it| SocketAddr::try_from(it).ok());
+    let is_unnamed = |address: &SocketAddr| publishing.named_ports().all(|pair| pair.job != address.port());
+    if let Some(address) = bound.filter(|it| !publishing.ports.is_automatic && is_unnamed(it)) {
+        unreachable::watch(init, call, &socket, address);
+    }
+    if !publishing.ports.follows_servers() {
+        return EXECUTE;
+    }
+
     // An unbound socket gets its port only now.
     net::listen(&socket, call.arguments[1] as i32)?;
     let address = SocketAddr::try_from(net::getsockname(&socket)?)?;
@@ -214,13 +233,13 @@ pub(super) fn listen(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         }))
     };
 
-    let (publishing, port) = (&init.publishing, address.port());
+    let port = address.port();
     for &pair in publishing.ports.on_demand.iter().filter(|pair| pair.job == port) {
         let publish = |server| publishing.state.lock().publish(init, server, &[pair.home], false);
         report(pair, server().map_err(Errno::from).and_then(publish));
     }
 
-    if publishing.ports.is_automatic && publishing.named_ports().all(|pair| pair.job != port) {
+    if publishing.ports.is_automatic && is_unnamed(&address) {
         let outcome = server()
             .map_err(Errno::from)
             .and_then(|server| publish_automatically(init, server));

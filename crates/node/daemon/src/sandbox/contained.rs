@@ -190,7 +190,6 @@ impl FirstProcess {
                 .descriptors
                 .iter()
                 .any(|open| open.object.directory_handle().is_some()),
-            publishes_servers: containment.ports.follows_servers(),
             sockets: containment.sockets.clone(),
             ..ContainedFilter::default()
         };

@@ -98,8 +98,6 @@ pub struct ContainedFilter {
     pub shares_offset: bool,
     /// Likewise for a directory, whose status flags are also at home.
     pub shares_directory: bool,
-    /// Whether home binds ports for the job's servers when they start to listen.
-    pub publishes_servers: bool,
     /// The descriptors that are open at home, and have no offset.
     pub streams: Vec<u32>,
     /// Those of `streams` that are sockets.
@@ -149,7 +147,6 @@ impl ContainedFilter {
                 }
             }
             (nr::CLONE, _) if self.has_account => {}
-            (nr::LISTEN, _) if !self.publishes_servers => {}
             (nr::PRCTL, _) => filter.rule(
                 &[first.is(libc::PR_SET_DUMPABLE as u32), second.is(0)],
                 Action::Notify,

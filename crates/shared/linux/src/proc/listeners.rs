@@ -21,14 +21,9 @@ impl TcpListener {
     /// Lists those in the network namespace of `pid`.
     pub fn all(pid: Pid) -> io::Result<Vec<Self>> {
         let mut all = Vec::new();
-        for name in ["tcp", "tcp6"] {
-            let table = match super::open(&format!("{pid}/net/{name}"), OFlags::RDONLY) {
-                Err(error) if name == "tcp6" && error.kind() == io::ErrorKind::NotFound => continue,
-                table => table?,
-            };
-
+        for table in tables(pid)? {
             // Listeners come first, and a busy machine has many thousands of connections.
-            for line in BufReader::new(table).lines().skip(1) {
+            for line in table {
                 let Some(listener) = Self::parse(&line?) else {
                     break;
                 };
@@ -36,6 +31,21 @@ impl TcpListener {
             }
         }
         Ok(all)
+    }
+
+    /// Returns whether the network namespace of `pid` has a connection to or from `port`. A closed one stays for a minute.
+    pub fn has_connections(pid: Pid, port: u16) -> io::Result<bool> {
+        let suffix = format!(":{port:04X}");
+        for line in tables(pid)?.into_iter().flatten() {
+            let line = line?;
+            if let [_, local, remote, state, ..] = Vec::from_iter(line.split_ascii_whitespace())[..]
+                && state != LISTENING
+                && (local.ends_with(&suffix) || remote.ends_with(&suffix))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn parse(line: &str) -> Option<Self> {
@@ -64,6 +74,18 @@ impl TcpListener {
             inode: inode.parse().ok()?,
         })
     }
+}
+
+/// Returns the rows of each table.
+fn tables(pid: Pid) -> io::Result<Vec<impl Iterator<Item = io::Result<String>>>> {
+    let mut tables = Vec::new();
+    for name in ["tcp", "tcp6"] {
+        match super::open(&format!("{pid}/net/{name}"), OFlags::RDONLY) {
+            Err(error) if name == "tcp6" && error.kind() == io::ErrorKind::NotFound => {}
+            table => tables.push(BufReader::new(table?).lines().skip(1)),
+        }
+    }
+    Ok(tables)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ const WAIT_TO_CPU_RATIO_MIN: f64 = 2.0;
 const MOVE_SECONDS_MIN: f64 = 1.0;
 
 /// Returns whether work that has made `trips` round trips and used `cpu` within `time` is bound by the link's latency.
-pub fn mostly_waits(trips: u64, round_trip: Duration, cpu: Duration, time: Duration) -> bool {
+fn mostly_waits(trips: u64, round_trip: Duration, cpu: Duration, time: Duration) -> bool {
     let waited = round_trip.as_secs_f64() * trips as f64;
     round_trip >= ROUND_TRIP_MIN
         && waited >= time.as_secs_f64() * WAIT_FRACTION_MIN

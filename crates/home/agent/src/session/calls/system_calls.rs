@@ -120,11 +120,24 @@ impl Calls {
         // The deputy rejects a malformed call.
         if number == nr::CONNECT
             && let Ok([address]) = wire::decode_buffers(header.buffers.get(), call.data).as_deref()
-            && let Some(server) = ServerUse::of(address.data, &self.export.resources())
         {
-            deputy.job_record.server_use.get_or_init(|| server);
+            self.note_connection(deputy, address.data);
         }
         Ok(())
+    }
+
+    fn note_connection(&self, deputy: &DeputyEntry, address: &[u8]) {
+        let job = &deputy.job_record;
+        if let Some(server) = ServerUse::of(address, &self.export.resources()) {
+            job.server_use.get_or_init(|| server);
+        }
+
+        // A restricted node may be able to read the job's output, and so would learn of home's processes.
+        if let Some(adviser) = job.adviser.get().filter(|_| !self.export.view().is_restricted()) {
+            let (guests, pid) = (Arc::clone(&self.guests), job.pid);
+            let show = move |text| guests.end_on_error(guests.notices().notice_once(pid, text));
+            adviser.sockets.examine(address, show);
+        }
     }
 
     /// Gives the deputy the descriptors among a call's arguments that its guest has received from another.

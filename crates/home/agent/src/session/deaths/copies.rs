@@ -113,7 +113,7 @@ impl Copier {
 
         // Another job's copies and an editor's caches are no server's outputs.
         let may_have_outputs = |directory: &Path| has_other_files(directory, &copies.state);
-        let mut notices = self.deputy.job_record.server_warnings(may_have_outputs);
+        let mut notices = self.deputy.job_record.closing_notices(may_have_outputs);
         for (selection, project) in &copies.selections {
             let target = Path::new(&selection.target);
             let failure = |cause| {

@@ -139,11 +139,12 @@ impl Deaths {
         self.drains().reassign_files(&deputy);
         // The deputy may have been killed just now.
         self.drains().exited(&self.link, self.export.files(), pid, status);
+        let may_have_hint = pid == deputy.job && self.finish_advice(&deputy);
         if deputy.copies().is_some() {
             return self.dismiss_after_copies(&deputy, status);
         }
-        if pid == deputy.job && deputy.job_record.server_use.get().is_some() {
-            self.dismiss_after_warnings(&deputy, status);
+        if may_have_hint || pid == deputy.job && deputy.job_record.server_use.get().is_some() {
+            self.dismiss_after_notices(&deputy, status);
             return Ok(());
         }
         if supervisor.is_none() {
@@ -161,12 +162,31 @@ impl Deaths {
         Ok(())
     }
 
-    /// Lets a job that has used a server at home exit. Finding its warnings can take long, so a thread does that.
-    fn dismiss_after_warnings(&self, first: &Arc<DeputyEntry>, status: i32) {
+    /// Returns whether the job of an exiting `first` process may get a hint.
+    fn finish_advice(&self, first: &DeputyEntry) -> bool {
+        let job = &first.job_record;
+        job.adviser.get().is_some_and(|adviser| {
+            let round_trip = self.link.writer().status().and_then(|status| status.round_trip);
+            let (_, lowest) = round_trip.unwrap_or_default();
+            let is_running = |other: &Arc<DeputyEntry>| {
+                let is_neighbour = job
+                    .project
+                    .get()
+                    .is_some_and(|it| other.job_record.project.get() == Some(it));
+                (other.job == job.pid || is_neighbour) && !other.phase().is_ending()
+            };
+            adviser.finish(job, lowest, || {
+                self.guests.deputies().all().iter().any(is_running)
+            })
+        })
+    }
+
+    /// Lets a job exit after its closing notices. Finding those can take long, so a thread does that.
+    fn dismiss_after_notices(&self, first: &Arc<DeputyEntry>, status: i32) {
         let (guests, deputy) = (Arc::clone(&self.guests), Arc::clone(first));
         let finish = move || {
             let channels = guests.channels();
-            for text in deputy.job_record.server_warnings(|_| true) {
+            for text in deputy.job_record.closing_notices(|_| true) {
                 guests.end_on_error(channels.tell(&deputy, &ToDeputy::Notice(text)));
             }
             guests.end_on_error(dismiss(channels, &deputy, status));
@@ -176,8 +196,8 @@ impl Deaths {
 
         // The session's end waits for this as for a file request.
         self.guests.serving().begin();
-        if let Err(error) = small_thread("servers").spawn(finish.clone()) {
-            debug!("no thread for a job's warnings: {error}");
+        if let Err(error) = small_thread("notices").spawn(finish.clone()) {
+            debug!("no thread for a job's notices: {error}");
             finish();
         }
     }

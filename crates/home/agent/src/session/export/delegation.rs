@@ -67,6 +67,6 @@ pub(crate) fn named_trees(job: &Job) -> Option<&Holdings> {
 }
 
 /// Returns whether `--own` has an effect on a job with this view.
-pub(crate) fn allows_owning(view: &afield_view::View) -> bool {
+fn allows_owning(view: &afield_view::View) -> bool {
     !view.has_layers()
 }

@@ -211,8 +211,8 @@ fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, repl
             job.exited.lock().tally.add(cause, operation, bytes);
         }
         for job in served.iter().chain([&deputy.job_record]) {
-            if let Some(waits) = &mut *job.waits.lock() {
-                waits.add(cause, operation, Some(&path));
+            if let Some(adviser) = job.adviser.get() {
+                adviser.count(cause, operation, Some(&path));
             }
             job.paths.lock().add(path.clone(), operation, bytes);
         }

@@ -1,4 +1,4 @@
-//! Tells the user where a contained job's servers are, and when it has missed one of home's.
+//! Tells the user where a contained job's servers are or that they are out of reach, and when it has missed one of home's.
 //!
 //! Home looks for its own server in the kernel's tables. That server sees no connection, and the node gets no answer.
 
@@ -27,6 +27,11 @@ impl Reports {
                 vec![format!("the job's port {job} is published at 127.0.0.1:{home}")]
             }
             PortReport::NotPublished(pair, errno) => vec![failure(*pair, *errno)],
+            PortReport::Unreachable(_) if deputy.job_record.adviser.get().is_none() => Vec::new(),
+            PortReport::Unreachable(port) => vec![format!(
+                "this machine cannot reach the job's server on port {port}, because a contained job has its own loopback; to \
+                 reach it, add `--publish {port}`, or `publish = [{port}]` in afield.toml"
+            )],
             PortReport::Refused(ports) => hints(pid, ports).unwrap_or_else(|error| {
                 tracing::debug!(%pid, "listing home's servers: {error}");
                 Vec::new()
