@@ -60,6 +60,10 @@ fn section(command: &Command, words: &str, parent: Option<&Command>) -> String {
     let mut arguments: Vec<_> = command.get_arguments().filter(is_listed).collect();
     arguments.sort_by_key(|argument| !argument.is_positional());
 
+    // The pages on performance name each benchmark and its rows.
+    let is_brief = words == "afield bench";
+    arguments.retain(|_| !is_brief);
+
     let text = Text::of(words).unwrap_or_default();
     let mut parts = vec![
         format!("## {words}"),
@@ -70,12 +74,13 @@ fn section(command: &Command, words: &str, parent: Option<&Command>) -> String {
     parts.extend(arguments.iter().map(|argument| values(argument)));
     parts.push(
         (command.get_after_long_help().or(command.get_after_help()))
+            .filter(|_| !is_brief)
             .map(ToString::to_string)
             .unwrap_or_default(),
     );
     parts.push(text.description.trim().to_owned());
     if !text.examples.is_empty() {
-        parts.push(format!("### Examples\n{}", text.examples.trim_end()));
+        parts.push(text.examples.trim().to_owned());
     }
 
     parts.retain(|part| !part.is_empty());
@@ -99,6 +104,7 @@ fn row(argument: &Arg) -> (String, String) {
     let mut help = help.to_string().replace("\n\n", ". ");
     if let [default] = argument.get_default_values()
         && argument.get_action().takes_values()
+        && !argument.is_hide_default_value_set()
     {
         help += &format!(" [default: {}]", default.display());
     }
