@@ -9,12 +9,13 @@ builds_in() {
     test ! -e "$1"
 }
 
-mkdir ../presets; cd ../presets || exit
+mkdir -p ../presets/out; cd ../presets || exit
 printf '%s\n' 'cmake_minimum_required(VERSION 3.21)' 'project(demo NONE)' 'install(FILES CMakeLists.txt DESTINATION .)' >CMakeLists.txt
 echo '{"version": 3, "configurePresets": [
     {"name": "base", "hidden": true, "binaryDir": "${sourceDir}/out/build/${presetName}", "installDir": "${sourceDir}/out/install"},
     {"name": "debug", "inherits": "base"}]}' >CMakePresets.json
-builds_in out/build/debug/Makefile 'cmake --preset debug; cmake --install out/build/debug; rm -r out/build; cmake --preset debug'
+builds_in out/build/debug/Makefile 'cmake --preset debug; cmake --install out/build/debug; rm -r out/build/debug; cmake --preset debug'
+test -e out/install/CMakeLists.txt
 
 mkdir ../cmake; cp CMakeLists.txt ../cmake; cd ../cmake || exit
 cmake -B cmake-build-debug

@@ -14,8 +14,13 @@ const PROJECTS: [&str; 3] = ["CMakeLists.txt", "meson.build", "configure.ac"];
 const CMAKE_CACHE: &str = "CMakeCache.txt";
 const MESON_INFO: &str = "meson-info/meson-info.json";
 
-/// The entries that these tools leave at the top of a build tree.
-const MARKS: [&str; 3] = [CMAKE_CACHE, "meson-private", "config.status"];
+/// The entries that these tools leave at the top of a build tree. The second is also among afield's copies.
+const MARKS: [&str; 4] = [
+    CMAKE_CACHE,
+    "cmake_install.cmake",
+    "meson-private",
+    "config.status",
+];
 
 /// How many levels of directories may group build trees.
 const GROUP_DEPTH_MAX: usize = 3;
@@ -31,41 +36,61 @@ pub(super) fn find(root: &Path) -> Vec<Output> {
     let enters = |path: &Path| !has_any(path, &MARKS) && !path.ends_with("node_modules");
     let mut trees = directories_near(root, enters);
     trees.retain(|tree| sources_of(tree).is_some_and(|sources| target_of(&sources) == root));
-    trees.extend(presets::binary_directories(root));
+    let mut presets = presets::paths(root);
+    let toolchains = trees
+        .iter()
+        .filter_map(|tree| Some(tree.join(cached(tree, "CMAKE_TOOLCHAIN_FILE")?)));
+    presets.inputs.extend(toolchains);
+    trees.append(&mut presets.builds);
     trees.retain(|tree| tree != root);
 
-    let output = |path, purpose| Output {
+    // Conan puts such files into the build tree.
+    let output = |path: PathBuf, purpose| Output {
+        input: presets
+            .inputs
+            .iter()
+            .find(|input| input.starts_with(&path))
+            .cloned(),
         path,
         purpose,
         has_headers: true,
     };
+    let found = |tree: &PathBuf| output(with_siblings(root, tree, &presets.installations), FOUND);
     let usual = root.join("build");
     match trees.is_empty() {
         true if has_any(&usual, &MARKS) => vec![output(usual, FOUND)],
         true => vec![output(usual, ASSUMED)],
-        false => Vec::from_iter(trees.iter().map(|tree| output(with_siblings(root, tree), FOUND))),
+        false => Vec::from_iter(trees.iter().map(found)),
     }
+}
+
+/// Returns the path in a variable of CMake's cache.
+fn cached(tree: &Path, variable: &str) -> Option<PathBuf> {
+    let cache = text_of(&tree.join(CMAKE_CACHE));
+    let mut entries = cache
+        .lines()
+        .filter_map(|line| line.strip_prefix(variable)?.strip_prefix(':'));
+    let (_, value) = entries.next()?.split_once('=')?;
+    (!value.is_empty()).then(|| value.into())
 }
 
 /// Returns the source directory for which a build tree was configured.
 fn sources_of(tree: &Path) -> Option<PathBuf> {
-    let cache = text_of(&tree.join(CMAKE_CACHE));
-    let mut lines = cache.lines();
-    if let Some(sources) = lines.find_map(|line| line.strip_prefix("CMAKE_HOME_DIRECTORY:INTERNAL=")) {
-        return Some(sources.into());
-    }
-
-    let info: serde_json::Value = serde_json::from_str(&text_of(&tree.join(MESON_INFO))).ok()?;
-    Some(info["directories"]["source"].as_str()?.into())
+    cached(tree, "CMAKE_HOME_DIRECTORY").or_else(|| {
+        let info: serde_json::Value = serde_json::from_str(&text_of(&tree.join(MESON_INFO))).ok()?;
+        Some(info["directories"]["source"].as_str()?.into())
+    })
 }
 
-/// Returns the highest directory above `tree` in the project that has nothing but build trees, or else `tree`. One volume then serves
-/// every configuration, and a job can remove each tree. A missing directory above a volume would also be read-only.
-fn with_siblings(root: &Path, tree: &Path) -> PathBuf {
-    let groups = tree
-        .ancestors()
-        .skip(1)
-        .take_while(|above| *above != root && above.starts_with(root) && has_only_builds(above));
+/// Returns the highest directory above `tree` in the project that has nothing but build trees, and will get none of the
+/// `installations`, or else `tree`. One volume then serves every configuration, and a job can remove each tree.
+fn with_siblings(root: &Path, tree: &Path, installations: &[PathBuf]) -> PathBuf {
+    let groups = tree.ancestors().skip(1).take_while(|above| {
+        let has_results = installations
+            .iter()
+            .any(|it| it.starts_with(above) && !it.starts_with(tree));
+        *above != root && above.starts_with(root) && !has_results && has_only_builds(above)
+    });
     groups.last().unwrap_or(tree).to_owned()
 }
 

@@ -55,6 +55,8 @@ pub(super) struct Output {
     pub purpose: &'static str,
     /// Whether it is the build tree of a C or C++ compiler.
     pub has_headers: bool,
+    /// A file in it that the build needs, and does not make.
+    pub input: Option<PathBuf>,
 }
 
 impl Output {
@@ -63,6 +65,7 @@ impl Output {
             path,
             purpose,
             has_headers: false,
+            input: None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the build directories from CMake's presets, as `cmake-presets(7)` describes them.
+//! Reads the build directories, and the paths that must stay out of a volume, from CMake's presets, as `cmake-presets(7)` describes them.
 //!
 //! Of the conditions, only comparisons are evaluated, which is how projects exclude the presets for other systems.
 
@@ -22,16 +22,39 @@ struct Preset {
     file_directory: PathBuf,
 }
 
-/// Returns the `binaryDir` of each preset that can be used on Linux.
-pub(super) fn binary_directories(root: &Path) -> Vec<PathBuf> {
-    let presets = read(root);
-    let visible = presets.iter().filter(|preset| preset.fields["hidden"] != true);
-    visible
-        .filter_map(|preset| Resolved::new(root, preset, &presets).binary_directory())
-        .collect()
+/// The paths in the presets that can be used on Linux.
+#[derive(Default)]
+pub(super) struct Paths {
+    pub builds: Vec<PathBuf>,
+    pub installations: Vec<PathBuf>,
+    /// The files that configuring reads: those with presets, and toolchains.
+    pub inputs: Vec<PathBuf>,
 }
 
-fn read(root: &Path) -> Vec<Preset> {
+pub(super) fn paths(root: &Path) -> Paths {
+    let (presets, inputs) = read(root);
+    let mut paths = Paths {
+        inputs,
+        ..Paths::default()
+    };
+
+    for own in presets.iter().filter(|preset| preset.fields["hidden"] != true) {
+        let preset = Resolved::new(root, own, &presets);
+        if !preset.field("condition").is_some_and(|it| preset.is_false(it)) {
+            paths.builds.extend(preset.path("binaryDir", ""));
+            paths
+                .installations
+                .extend(preset.path("installDir", "CMAKE_INSTALL_PREFIX"));
+            paths
+                .inputs
+                .extend(preset.path("toolchainFile", "CMAKE_TOOLCHAIN_FILE"));
+        }
+    }
+    paths
+}
+
+/// Also returns the files.
+fn read(root: &Path) -> (Vec<Preset>, Vec<PathBuf>) {
     let mut presets = Vec::new();
     let mut files = FILES.map(|name| root.join(name)).to_vec();
     for next in 0..FILES_MAX {
@@ -57,7 +80,7 @@ fn read(root: &Path) -> Vec<Preset> {
             file_directory: file_directory.clone(),
         }));
     }
-    presets
+    (presets, files)
 }
 
 /// Returns a string, or those of an array.
@@ -91,12 +114,14 @@ impl<'a> Resolved<'a> {
         self.lineage.iter().find_map(|preset| preset.fields.get(key))
     }
 
-    fn binary_directory(&self) -> Option<PathBuf> {
-        if self.field("condition").is_some_and(|it| self.is_false(it)) {
-            return None;
-        }
-        let path = self.expand(self.field("binaryDir")?.as_str()?, NESTING_MAX)?;
-        Some(self.root.join(path))
+    /// Returns the path in a field, or else in the cache variable with the same meaning.
+    fn path(&self, key: &str, variable: &str) -> Option<PathBuf> {
+        let mut caches = self.lineage.iter().map(|preset| &preset.fields["cacheVariables"]);
+        let value = self
+            .field(key)
+            .or_else(|| caches.find_map(|cache| cache.get(variable)))?;
+        let text = value.get("value").unwrap_or(value).as_str()?;
+        Some(self.root.join(self.expand(text, NESTING_MAX)?))
     }
 
     fn is_false(&self, condition: &Value) -> bool {

@@ -171,6 +171,39 @@ fn presets_name_the_build_directories() {
 }
 
 #[test]
+fn no_volume_hides_an_installation_or_an_input() {
+    let proposed = |files: &str, presets: serde_json::Value| {
+        let files = Files::new(&format!("CMakeLists.txt {files}"));
+        files.write("CMakePresets.json", &presets.to_string());
+        files.proposal()
+    };
+
+    let installing = json!({"configurePresets": [
+        {"name": "a", "binaryDir": "out/build/a", "cacheVariables": {"CMAKE_INSTALL_PREFIX": "${sourceDir}/out/install"}},
+    ]});
+    assert_eq!(proposed("out/x", installing.clone()).1, "out/build");
+    let (text, volumes) = proposed("", installing);
+    assert!(
+        volumes.is_empty() && text.contains("its parent, which is missing"),
+        "{text}"
+    );
+
+    let conan = r#"b/a/g/p.json={"configurePresets":[{"name":"a","binaryDir":"@/b/a"}]} b/a/CMakeCache.txt"#;
+    let (text, volumes) = proposed(conan, json!({"include": ["b/a/g/p.json"]}));
+    assert!(
+        volumes.is_empty() && text.contains("the build needs b/a/g/p.json"),
+        "{text}"
+    );
+
+    let configured = format!("build/{CMAKE}\nCMAKE_TOOLCHAIN_FILE:FILEPATH=conan.cmake");
+    assert!(
+        proposed(&configured, json!({}))
+            .0
+            .contains("the build needs build/conan.cmake")
+    );
+}
+
+#[test]
 fn cargos_settings_name_its_directories() {
     let found = |files: &str, variables: &[(&str, &str)]| {
         let files = Files::new(files);

@@ -1,7 +1,7 @@
 //! Decides which of a project's output directories may be volumes.
 //!
 //! A comment in the file says why one is left out: it is outside the project, git or Jujutsu tracks files there, a makefile has a
-//! rule for it, or it seems to have sources.
+//! rule for it, or it has sources or other inputs.
 
 use std::path::{Path, PathBuf};
 
@@ -101,6 +101,15 @@ fn entry_for(root: &Path, path: &Path) -> Option<String> {
 
 fn objection(root: &Path, output: &Output) -> Option<String> {
     let path = &output.path;
+    if let Some(input) = &output.input {
+        let input = input.strip_prefix(root).unwrap_or(input).display();
+        return Some(format!("a volume starts empty, and the build needs {input}"));
+    }
+    if output.has_headers && path.starts_with(root) && path.parent().is_some_and(|parent| !parent.exists()) {
+        let why = "jobs could not install into its parent, which is missing; create that, and run `afield init` again";
+        return Some(why.to_owned());
+    }
+
     for directory in path
         .ancestors()
         .skip(1)
