@@ -259,6 +259,10 @@ impl Monitor {
                 let home = &self.supervisor.context.home;
                 home.ports(relay, report).map_err(io::Error::other)
             }
+            FromInit::Listening(port) => {
+                self.refused_ports.note_server(port);
+                Ok(())
+            }
             FromInit::Bound(pair) => {
                 self.job.published.lock().push(pair);
                 Ok(())

@@ -25,6 +25,7 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
 enum Event {
     Connect(u16),
+    Listen(u16),
     /// Report at once, and then drop the sender.
     Flush(SyncSender<()>),
 }
@@ -35,7 +36,7 @@ pub struct RefusedPorts {
     relay: Pid,
     /// A process in the job's network namespace, by its pid on the node.
     init: Pid,
-    /// The queue of the thread, which starts with the first connection.
+    /// The queue of the thread, which starts with the first event.
     events: OnceLock<SyncSender<Event>>,
 }
 
@@ -59,9 +60,18 @@ impl RefusedPorts {
             return;
         }
 
-        let events = self.events.get_or_init(|| self.start());
-        if events.try_send(Event::Connect(port)).is_err() {
-            tracing::trace!("a connection to port {port} is not examined");
+        self.send(Event::Connect(port));
+    }
+
+    /// Notes that the job has had a server on `port`. A test's server is often gone before the thread looks for it, and home may have
+    /// one on the same port by chance.
+    pub fn note_server(&self, port: u16) {
+        self.send(Event::Listen(port));
+    }
+
+    fn send(&self, event: Event) {
+        if self.events.get_or_init(|| self.start()).try_send(event).is_err() {
+            tracing::trace!("a socket of job {} is not examined", self.relay);
         }
     }
 
@@ -95,6 +105,7 @@ impl RefusedPorts {
 
 fn examine(events: &Receiver<Event>, context: &Context, relay: Pid, init: Pid) -> io::Result<()> {
     let (mut refused, mut served) = (HashMap::<u16, Instant>::new(), HashSet::<u16>::new());
+    let mut own = HashSet::<u16>::new();
     let mut next_report = Instant::now();
     loop {
         let first = match refused.is_empty() {
@@ -117,9 +128,11 @@ fn examine(events: &Receiver<Event>, context: &Context, relay: Pid, init: Pid) -
             match event {
                 Event::Connect(port) if served.contains(&port) => {}
                 Event::Connect(port) => _ = refused.entry(port).or_insert(now),
+                Event::Listen(port) => _ = own.insert(port),
                 Event::Flush(sender) => flushes.push(sender),
             }
         }
+        refused.retain(|port, _| !own.contains(port));
         if refused.is_empty() {
             continue;
         }

@@ -160,6 +160,8 @@ def options():
     job(f"listen({inner})")
     assert (fetch(outer), fetch(inner)) == ("job", None)
     assert job(f"fetch({near})") == "home"
+    former = listen()
+    job(f"listen({former}), close({former}), fetch({former})")
     job(f"socket.socket(type=socket.SOCK_DGRAM).sendto(b'one', (LOOPBACK, {near}))")
     assert datagrams.recv(9) == b"one"
     job.end()
@@ -306,24 +308,27 @@ def hint():
 
 
 def unreachable():
-    published, used, daemon, waiting, second = free_ports(5)
-    quiet, job = Job("--contain", "--quiet"), Job("--contain", f"--publish={published}")
+    published, used, daemon, other, waiting = free_ports(5)
+    listen(waiting, name="home")
+    approve(f"publish = [{published}]")
+    quiet, job = Job("--quiet"), Job()
     quiet(f"listen({waiting})")
 
-    # The port has its connection before any server listens on it.
-    job(f"connect_to_itself({used}), listen({used}), listen({published}), listen()")
+    # The first port has its connection before any server listens on it.
+    job(f"connect_to_itself({used}), listen({used}), listen({published}), listen(), listen({other}, '127.0.0.2')")
     job(f"spawn({daemon}, start_new_session=True)")
-    job(f"listen({waiting}), listen({second})")
-    hint = job.message("--publish")
-    port = waiting if str(waiting) in hint else second
-    assert f"`--publish {port}`, or `publish = [{port}]`" in hint, hint
-
+    job(f"listen({waiting})")
+    _, option, _, line, _ = job.message("--publish").split("`")
     open("stop", "w").close()
-    assert (job.end(), quiet.end()) == ("", "")
+    assert "--publish" not in job.end() and quiet.end() == ""
 
-    job = Job("--contain", f"--publish={port}")
-    job(f"listen({port})")
-    assert (fetch(port), job.end()) == ("job", "")
+    pair = option.removeprefix("--publish ")
+    home, inner = map(int, pair.split(":"))
+    assert (inner, line) == (waiting, f'publish = [{published}, "{pair}"]')
+    approve(line)
+    job = Job()
+    job(f"listen({waiting})")
+    assert fetch(home) == "job" and "--publish" not in job.end()
 
 
 def without_network():

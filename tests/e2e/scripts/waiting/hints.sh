@@ -79,18 +79,22 @@ a_database_is_named_once_its_name_has_lasted() {
     equal "$(sqlite3 second.db 'select count(*) from t')" 20
 }
 
-no_hint_names_a_directory_that_the_job_has_made() {
+no_hint_names_a_random_directory() {
     echo 'cd "$(mktemp -d "$1/job-XXXXXX")"; mkdir $(seq 80)' >scatter
+    echo 'mkdir -p "$1"; cd "$1"; mkdir $(seq 40); rmdir ./*' >fill
     mkdir out .git
     mkdir -m 1777 shared
 
-    on_terminal '--no-project sh scatter out'
-    said 'add `--own out` after'
-    for directory in .git shared; do
-        on_terminal "--no-project sh scatter $directory"
-        said 'gains nothing'
-        not said job-
+    for command in 'scatter out' 'fill shared/same' 'fill out/same'; do
+        on_terminal "--no-project sh $command"
+        not said afield:
+        on_terminal "--no-project sh $command"
+        [ "$command" = 'fill out/same' ] || not said afield:
     done
+    said 'add `--own out/same` after'
+
+    on_terminal '--no-project sh scatter .git'
+    said 'gains nothing'
 }
 
 a_job_that_only_waits_is_told_so() {

@@ -30,7 +30,7 @@ scenarios! {
     a_build_that_removes_its_outputs_gets_own ["make"];
     many_processes_get_a_container [];
     a_database_is_named_once_its_name_has_lasted ["sqlite3"];
-    no_hint_names_a_directory_that_the_job_has_made [];
+    no_hint_names_a_random_directory [];
     a_job_that_only_waits_is_told_so [];
     javas_temporary_files_get_a_hint ["java", "javac"];
     the_locks_of_dotnet_get_a_hint ["flock"];

@@ -214,6 +214,7 @@ pub(super) fn listen(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     let bound = net::getsockname(&socket)
         .ok()
         .and_then(|it| SocketAddr::try_from(it).ok());
+    bound.inspect(|address| init.report(&FromInit::Listening(address.port())));
     let is_unnamed = |address: &SocketAddr| publishing.named_ports().all(|pair| pair.job != address.port());
     if let Some(address) = bound.filter(|it| !publishing.ports.is_automatic && is_unnamed(it)) {
         unreachable::watch(init, call, &socket, address);

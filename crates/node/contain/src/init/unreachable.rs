@@ -16,6 +16,7 @@ use afield_linux::proc::TcpListener;
 use afield_linux::{Pid, Timer};
 
 use super::Init;
+use super::connections::LOOPBACKS;
 use super::servers::Server;
 
 /// How long a server must have listened without a connection.
@@ -68,8 +69,10 @@ pub(super) fn watch(init: &Arc<Init>, call: &MemberCall, socket: &OwnedFd, addre
 }
 
 fn is_idle(init: &Init, server: &mut Server) -> io::Result<bool> {
+    // `--publish` leads to no other address.
+    let is_local = LOOPBACKS.contains(&server.address.ip()) || server.address.ip().is_unspecified();
     let first = init.publishing.first();
-    if !server.is_listening() || !first.is_some_and(|first| server.belongs_to(first)) {
+    if !is_local || !server.is_listening() || !first.is_some_and(|first| server.belongs_to(first)) {
         return Ok(false);
     }
 

@@ -88,6 +88,8 @@ pub enum FromInit {
     /// The job cannot continue, for this reason. The session tells the user, and only then kills it.
     Failed(String),
     Ports(PortReport),
+    /// A member is about to listen on this port.
+    Listening(u16),
     /// Home has begun to listen for one of the job's ports, or has stopped.
     Bound(PortPair),
     Unbound(PortPair),

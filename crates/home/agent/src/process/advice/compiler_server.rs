@@ -59,13 +59,16 @@ fn name_in_tmp(address: &[u8]) -> Option<&[u8]> {
     (!name.contains(&b'/')).then_some(name)
 }
 
-/// The deputy of a server on a node has the same arguments, but its program is afield.
+/// The deputy of a server on a node has the same arguments, but its program is afield. A server in a container, as on a node that
+/// is this machine, does not listen on home's socket.
 fn is_server(pid: Pid, argument: &[u8]) -> bool {
     let is_dotnet = proc::link(&format!("{pid}/exe")).is_ok_and(|program| {
         let program = Path::new(std::ffi::OsStr::from_bytes(&program));
         PROGRAMS.iter().any(|name| program.ends_with(name))
     });
     is_dotnet
+        && proc::link(&format!("{pid}/ns/mnt"))
+            .is_ok_and(|its| proc::link("self/ns/mnt").is_ok_and(|own| own == its))
         && proc::bytes(&format!("{pid}/cmdline"))
             .is_ok_and(|line| line.split(|byte| *byte == 0).any(|word| word == argument))
 }

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use afield_link::ports::PortPair;
 use afield_linux::Timer;
 use afield_proto::messages::{Remedies, RunRequest};
 use afield_proto::trips::{Cause, Operation};
@@ -49,6 +50,8 @@ pub(crate) struct Adviser {
     state: PathBuf,
     is_on_terminal: bool,
     is_contained: bool,
+    /// The ports of the key `publish`.
+    pub(crate) published: Vec<PortPair>,
     began: Instant,
     waits: Mutex<Waits>,
     pub(crate) sockets: Sockets,
@@ -87,13 +90,15 @@ impl Review {
 
 impl Adviser {
     pub(crate) fn new(job: &Job, request: &RunRequest, remedies: Remedies, state: &Path) -> Self {
+        let containment = request.spawn.containment.as_ref();
         Self {
             remedies,
             node: request.place_name.clone(),
             directory: std::fs::read_link(format!("/proc/{}/cwd", job.pid)).unwrap_or_default(),
             state: state.to_owned(),
             is_on_terminal: request.wants_advice,
-            is_contained: request.spawn.containment.is_some(),
+            is_contained: containment.is_some(),
+            published: containment.map_or_else(Vec::new, |it| it.ports.on_demand.clone()),
             began: Instant::now(),
             waits: Mutex::default(),
             sockets: Sockets::default(),
@@ -131,8 +136,8 @@ impl Adviser {
         if self.waits_for_java(review) {
             return Some(format!(
                 "Java ignores TMPDIR, so this job has waited for home {} times for its files in /tmp. To keep them on the node, set \
-                 java.io.tmpdir, as in `afield run sh -c 'JAVA_TOOL_OPTIONS=-Djava.io.tmpdir=$TMPDIR COMMAND'`. If your jobs \
-                 leave no results in /tmp, `private_tmp = true` in afield.toml does that too",
+                 java.io.tmpdir, as in `afield run sh -c 'JAVA_TOOL_OPTIONS=\"$JAVA_TOOL_OPTIONS -Djava.io.tmpdir=$TMPDIR\" COMMAND'`. \
+                 If your jobs leave no results in /tmp, `private_tmp = true` in afield.toml does that too",
                 review.waits.java_temporaries()
             ));
         }
@@ -149,7 +154,7 @@ impl Adviser {
 
         let remedy = Remedy::find(self, job, &review.waits);
         if review.is_costly(remedy.saved) {
-            return Some(format!("this job has {waited}, {}", remedy.text(self)?));
+            return (!remedy.is_doubtful).then(|| format!("this job has {waited}, {}", remedy.text(self)));
         }
 
         let cpu = review.cpu_if_negligible().filter(|_| self.remedies.home)?;

@@ -7,8 +7,8 @@
 //! | changes in one other tree of the user's | that tree in `own` |
 //! | locks on a file, such as a database | that file in `own` |
 //!
-//! A name that the job has made may be random. A tree is therefore named only if it is older than the job, and a file also if the
-//! previous job has locked one of the same name. Outside the project, nothing below a directory such as `/tmp` is named.
+//! A name may be random, so a hint has it only if the previous job in that directory has waited for the same one. The exceptions are
+//! the project, and its files that are older than the job. Outside the project, nothing below a directory such as `/tmp` is named.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,8 +45,8 @@ pub(super) struct Remedy {
     contains: bool,
     tree: Option<PathBuf>,
     files: Vec<PathBuf>,
-    /// Whether a file's name may be random. No other remedy is then complete.
-    is_doubtful: bool,
+    /// Whether a setting would help whose path cannot be named, or not yet. The job then gets no hint.
+    pub is_doubtful: bool,
     /// The number of waits that these settings avoid.
     pub saved: u64,
 }
@@ -102,7 +102,6 @@ impl Remedy {
             })
             .map(|(file, _)| file.to_owned())
             .collect();
-        remedy.is_doubtful = !adviser.are_lasting(job, &remedy.files);
         let of_files = rows.extract_if(.., |row| remedy.files.iter().any(|file| row.file == Some(file)));
         remedy.saved += of_files.map(|row| row.count(|it| !is_sync(it))).sum::<u64>();
 
@@ -111,23 +110,23 @@ impl Remedy {
             let inner = rows.iter().filter(|row| row.directory.starts_with(tree));
             inner.map(|row| row.count(is_wanted)).sum()
         };
-        let other = common_tree(&rows).and_then(|tree| tree.ancestors().find(|it| is_older(job, it)));
-        let mut trees = adviser.project().into_iter().chain(other);
-        if let Some(tree) =
-            trees.find(|tree| is_worthwhile(within(tree, changes_name)) && adviser.may_hold(tree))
+        let is_busy = |tree: &&Path| is_worthwhile(within(tree, changes_name));
+        if let Some(tree) = adviser
+            .project()
+            .filter(is_busy)
+            .or(common_tree(&rows).filter(is_busy))
         {
             remedy.saved += within(tree, |it| !is_sync(it) && !is_lock(it));
+            remedy.is_doubtful = !adviser.may_hold(tree);
             remedy.tree = Some(tree.to_owned());
         }
+
+        remedy.is_doubtful |= !adviser.are_lasting(job, &remedy);
         remedy
     }
 
     /// Returns the rest of a sentence about the job's waits.
-    pub fn text(&self, adviser: &Adviser) -> Option<String> {
-        if self.is_doubtful {
-            return None;
-        }
-
+    pub fn text(&self, adviser: &Adviser) -> String {
         let (mut causes, mut conditions) = (Vec::new(), Vec::new());
         if self.contains {
             causes.push("for its own processes and sockets".to_owned());
@@ -141,7 +140,7 @@ impl Remedy {
         causes.extend(locked.map(|file| format!("to lock {file}")));
 
         let action = self.keys(adviser).unwrap_or_else(|| self.options(adviser));
-        Some(format!(
+        format!(
             "{} of them {}. {}, {action}",
             self.saved,
             causes.join(" and "),
@@ -149,7 +148,7 @@ impl Remedy {
                 true => "To avoid that".to_owned(),
                 false => format!("If it {}", conditions.join(", and ")),
             }
-        ))
+        )
     }
 
     /// Returns `None` if no project's file can have these settings.
@@ -227,15 +226,17 @@ impl Adviser {
         self.may_name(tree) && !is_shared && is_possible
     }
 
-    /// Returns whether the next job will find `files` under the same names.
-    fn are_lasting(&self, job: &Job, files: &[PathBuf]) -> bool {
-        let new = Vec::from_iter(
-            files
-                .iter()
-                .filter(|it| !is_older(job, it))
-                .map(|it| shown_path(it)),
-        );
-        let subject = format!("locked in {}", self.directory.display());
+    /// Returns whether the next job is likely to use the same paths.
+    fn are_lasting(&self, job: &Job, remedy: &Remedy) -> bool {
+        let own = self.project().unwrap_or(&self.directory);
+        let trees = remedy.tree.iter().filter(|tree| *tree != own);
+        let files = remedy
+            .files
+            .iter()
+            .filter(|file| !(file.starts_with(own) && is_older(job, file)));
+
+        let new = Vec::from_iter(trees.chain(files).map(|path| shown_path(path)));
+        let subject = format!("waits in {}", self.directory.display());
         new.is_empty() || NoticeHistory::new(&self.state).news(&subject, new).is_empty()
     }
 }

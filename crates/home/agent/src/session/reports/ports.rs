@@ -27,11 +27,10 @@ impl Reports {
                 vec![format!("the job's port {job} is published at 127.0.0.1:{home}")]
             }
             PortReport::NotPublished(pair, errno) => vec![failure(*pair, *errno)],
-            PortReport::Unreachable(_) if deputy.job_record.adviser.get().is_none() => Vec::new(),
-            PortReport::Unreachable(port) => vec![format!(
-                "this machine cannot reach the job's server on port {port}, because a contained job has its own loopback; to \
-                 reach it, add `--publish {port}`, or `publish = [{port}]` in afield.toml"
-            )],
+            PortReport::Unreachable(port) => {
+                let adviser = deputy.job_record.adviser.get();
+                Vec::from_iter(adviser.and_then(|it| unreachable(pid, *port, &it.published)))
+            }
             PortReport::Refused(ports) => hints(pid, ports).unwrap_or_else(|error| {
                 tracing::debug!(%pid, "listing home's servers: {error}");
                 Vec::new()
@@ -55,6 +54,42 @@ fn failure(PortPair { home, job }: PortPair, errno: Errno) -> String {
         errno => plain_error(errno),
     };
     format!("the job's port {job} is not published: {why}")
+}
+
+/// Returns the hint for a server on the job's `port`. It names a port that is free at home, and keeps those that are `published`.
+fn unreachable(deputy: Pid, port: u16, published: &[PortPair]) -> Option<String> {
+    /// Only root may use lower ports.
+    const UNPRIVILEGED_START: u16 = 1024;
+
+    let servers = TcpListener::all(deputy)
+        .inspect_err(|error| tracing::debug!(%deputy, "listing home's servers: {error}"))
+        .ok()?;
+    let is_free = |home: &u16| {
+        servers.iter().all(|it| it.address.port() != *home) && published.iter().all(|it| it.home != *home)
+    };
+    let first = if port < UNPRIVILEGED_START {
+        8000 + port
+    } else {
+        port
+    };
+    let pair = PortPair {
+        home: (first..=u16::MAX).find(is_free)?,
+        job: port,
+    };
+
+    let entries = published
+        .iter()
+        .chain([&pair])
+        .map(|pair| match pair.home == pair.job {
+            true => pair.to_string(),
+            false => format!("\"{pair}\""),
+        });
+    Some(format!(
+        "this machine cannot reach the job's server on port {port}, because a contained job has its own loopback; to reach it at \
+         localhost:{}, add `--publish {pair}`, or set `publish = [{}]` in afield.toml",
+        pair.home,
+        Vec::from_iter(entries).join(", ")
+    ))
 }
 
 /// Returns a message for each of the `refused` ports that `--home-port` would lead to a server.
