@@ -80,7 +80,8 @@ npm)
     edit() { rm -r node_modules; }
     fetch() { node_project && npm install --ignore-scripts --no-audit --cache .store && edit; } ;;
 pnpm)
-    probe='pnpm --version' tests='pnpm install --offline --frozen-lockfile --store-dir .store'
+    # Recent versions would otherwise check the lock file against the registry.
+    probe='pnpm --version' tests='pnpm install --offline --frozen-lockfile --config.trust-lockfile=true --store-dir .store'
     edit() { rm -r node_modules; }
     fetch() { node_project && pnpm install --ignore-scripts --store-dir .store && edit; } ;;
 uv)
