@@ -53,6 +53,10 @@ impl Occupancy for Owner {
     fn names_file(&self, _: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool {
         file().is_some_and(|path| path == self.0)
     }
+
+    fn is_tracked(&self, _: &std::path::Path) -> bool {
+        false
+    }
 }
 
 /// A request that has been executed, and whose reply has not been sent.

@@ -25,10 +25,10 @@ pub struct Recover {
     /// Kill a job that still runs on a node although its home has restarted
     #[arg(long, value_name = "PID", group = "action", conflicts_with = "job")]
     pub end: Option<Pid>,
-    /// List the files whose old contents a job may have read during an outage
+    /// List the files that a job may have read during an outage, and that will get a new modification time
     #[arg(long, group = "action", conflicts_with_all = ["job", "on"])]
     pub stale: bool,
-    /// Stop warning about the files that --stale lists
+    /// Leave the modification times of the files that --stale lists as they are
     #[arg(long, group = "action", conflicts_with_all = ["job", "on"])]
     pub dismiss: bool,
     /// Print a JSON array

@@ -51,7 +51,7 @@ pub fn start(plan: &Plan) -> Result<u8, Failure> {
             queue::await_turn(plan, settings)?;
             reporting.queued = queued_at.elapsed();
         }
-        remind_of_stale_reads(settings);
+        renew_stale_sources(settings)?;
         return spread(plan, reporting);
     }
 
@@ -61,7 +61,7 @@ pub fn start(plan: &Plan) -> Result<u8, Failure> {
         Target::Node(place) => (place, 1),
         Target::Any(place, count) => (place, count),
         Target::Home => {
-            remind_of_stale_reads(settings);
+            renew_stale_sources(settings)?;
             if !plan.reports.summary {
                 return Err(natively(&plan.command));
             }
@@ -216,9 +216,10 @@ fn note_local(plan: &Plan) {
     }
 }
 
-/// Repeats the warning for a job that starts at home. The agent does that for the others.
-fn remind_of_stale_reads(settings: &Settings) {
-    if let Some(text) = StaleReads::new(&settings.store()).reminder() {
-        print_notice(text);
-    }
+/// Lets a job that starts at home see the edits that an earlier one has missed. The agent does that for the others.
+fn renew_stale_sources(settings: &Settings) -> Result<(), Failure> {
+    let notice =
+        afield_agent::renew_recorded(&StaleReads::new(&settings.store())).map_err(Failure::internal)?;
+    notice.into_iter().for_each(print_notice);
+    Ok(())
 }

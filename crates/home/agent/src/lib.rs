@@ -69,6 +69,7 @@ use crate::session::SessionError;
 use crate::session::deaths::shutdown::SHUTDOWN_TIMEOUT;
 
 pub use afield_image::local_cpu;
+pub use files::stale_sources::renew_recorded;
 pub use migration::cpu::PORTABLE;
 pub use options::{ConfigError, Grants, KnownNodes, Loader, Options, saved_hashes};
 

@@ -1,4 +1,4 @@
-//! Keeps [home's clock](afield_link::deferred::Delegation::Clock) running, so that home can tell how late a deferred request is.
+//! Keeps [home's clock](afield_link::deferred::Delegation::Clock) running, so that home can tell how late a request is.
 //!
 //! Each reading is old when it arrives, so the estimate is behind. The reading that has come fastest is the best.
 
@@ -36,7 +36,12 @@ impl HomeClock {
         })
     }
 
-    /// Returns the estimate in nanoseconds, if home needs it before a request that is deferred `now`.
+    /// Records that home has been given another time.
+    pub fn forget_report(&mut self) {
+        self.reported = Duration::ZERO;
+    }
+
+    /// Returns the estimate in nanoseconds, if home needs it before a request that is made `now`.
     pub fn report(&mut self, now: Instant) -> Option<u64> {
         let estimate = self.estimate(now);
         (estimate.abs_diff(self.reported) >= REPORT_INTERVAL).then(|| {

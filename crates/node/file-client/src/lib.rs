@@ -46,8 +46,8 @@ pub use caches::holdings::ACCESS_ACL;
 pub use caches::own_listings::is_own_offset;
 pub use caches::written::Excerpt;
 pub use client::{
-    Awaited, CallKind, Caller, Client, Event, HomeReply, LocalReply, Question, RequestContext, StatCall,
-    Status, Treatment,
+    Awaited, CallKind, Caller, Client, Event, FormerView, HomeReply, LocalReply, Question, RequestContext,
+    StatCall, Status, Treatment,
 };
 pub use locks::{Locks, PROBE_OFFSET};
 pub use table::Note;

@@ -83,7 +83,7 @@ impl<'a> Delivery<'a> {
     pub fn changes(&mut self, frame: &Frame) -> Result<(), LinkError> {
         let news = invalidation::decode(&frame.payload)?;
         if let Some(stamp) = news.stamp {
-            home::cached_opens::note_changes(self.server, stamp);
+            home::cached_opens::note_changes(self.server, stamp, &news.changes);
         }
         if news.process_info_stale {
             self.server.context.facts.invalidate_all();

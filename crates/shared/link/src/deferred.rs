@@ -36,13 +36,14 @@ pub enum Delegation {
     /// All files and directories that its jobs hold.
     Files,
     /// Its view of the files from before another process's change with this sequence number. The recall follows the
-    /// invalidation, so the return tells home which deferred requests were made in ignorance of that change.
+    /// invalidation, so the return tells home which requests were made in ignorance of that change. The node returns a former
+    /// view again before a request whose guest still relies on that, and the present one afterwards.
     View(u64),
     /// All unused [spare inodes](Spares).
     Spares,
     /// All [link sources](LinkSource) up to the one with this number.
     Sources(u64),
-    /// Home's clock, in nanoseconds since 1970. The node keeps it running, and returns it to tell home that it has deferred the
+    /// Home's clock, in nanoseconds since 1970. The node keeps it running, and returns it to tell home that guests have made the
     /// following requests at that time or later.
     Clock(u64),
     /// The [lease](crate::lock_leases) of this inode.

@@ -62,6 +62,8 @@ pub struct CachedOpens {
     pub was_away: bool,
     /// Inode IDs, each with the latest time at which it can have been opened.
     pub files: Vec<(u64, u64)>,
+    /// Whether a process has ended that was running at an earlier report, and may have used what was read.
+    pub has_reader_ended: bool,
 }
 
 /// Returns the time since boot. Unlike `Instant`, it advances while the machine is suspended.

@@ -1,4 +1,4 @@
-//! The lasting list of files whose former contents a job has read during an outage.
+//! The lasting list of files whose former contents a job has read during an outage, and which still need a new time.
 //!
 //! Each record is a file of its own, so that agents and commands need no lock. It holds the modification time, a space and the path.
 //! Build tools go by that time, so a record applies for as long as it stays the same.
@@ -8,19 +8,15 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use afield_linux::own_files;
-use afield_text::{counted, printable, shell_word};
 
 use crate::{existing, make_directory, remove};
-
-/// Maximum number of files that a warning names.
-const SHOWN_MAX: usize = 10;
 
 /// How long the record of a missing file stays. The file may only be unmounted, or outside the caller's sandbox.
 const MISSING_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -40,18 +36,12 @@ impl StaleReads {
         &self.0
     }
 
-    /// Adds a file, and returns whether it is new in the list.
-    pub fn add(&self, file: &Path) -> io::Result<bool> {
+    pub fn add(&self, file: &Path) -> io::Result<()> {
         let Some(record) = existing(record_of(file))? else {
-            return Ok(false);
+            return Ok(());
         };
-        let path = self.0.join(&blake3::hash(&record).to_hex()[..32]);
-        if existing(fs::read(&path))?.as_ref() == Some(&record) {
-            return Ok(false);
-        }
-
         make_directory(&self.0)?;
-        fs::write(path, record).map(|()| true)
+        fs::write(self.0.join(&blake3::hash(&record).to_hex()[..32]), record)
     }
 
     /// Returns the files that have not changed again, and forgets the others.
@@ -105,40 +95,6 @@ impl StaleReads {
         }
         Ok(records)
     }
-
-    /// Returns what a new job must say.
-    pub fn reminder(&self) -> Option<String> {
-        match self.files() {
-            Ok(files) => warning(&files),
-            // The agent cannot have recorded any there either.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
-            Err(error) => Some(format!(
-                "cannot read the list of files that were edited during an outage: {}: {error}",
-                self.0.display()
-            )),
-        }
-    }
-}
-
-/// Returns the warning about `files`, if there are any.
-pub fn warning(files: &BTreeSet<PathBuf>) -> Option<String> {
-    let words = Vec::from_iter(
-        files
-            .iter()
-            .take(SHOWN_MAX)
-            .map(|file| printable(&shell_word(file))),
-    )
-    .join(" ");
-    let remedy = match files.len() {
-        0 => return None,
-        1..=SHOWN_MAX => format!("Run `touch {words}`"),
-        _ => format!(r"They include {words}. Run `afield recover --stale | xargs -d '\n' touch -c`"),
-    };
-    Some(format!(
-        "{} changed during an outage, and a job may have read the old contents, so its results may be stale but look up to date. \
-         {remedy} and build again, or end this warning with `afield recover --dismiss`",
-        counted(files.len(), "file", "files")
-    ))
 }
 
 /// Returns the file that a record is about, or `None` for other contents.

@@ -123,3 +123,14 @@ pub fn until_named(arena: &Arena, name: &str) -> Pid {
         .expect(name);
     Pid::from_raw(process.pid).unwrap()
 }
+
+/// Sets the time from which [`renewed`] counts. The kernel's own could lag by a tick.
+pub fn mark_time(arena: &Arena) {
+    arena.prepare("touch -d @$(date +%s.%N) mark");
+}
+
+/// Returns the files that have got a new modification time since [`mark_time`].
+pub fn renewed(arena: &Arena) -> Vec<String> {
+    let found = arena.output(r"find . -type f -newer mark -printf '%P\n' | LC_ALL=C sort");
+    found.lines().map(str::to_owned).collect()
+}

@@ -89,6 +89,48 @@ fn an_editor_git_and_a_second_run_work_beside_a_job() {
     arena.expect_clean();
 }
 
+/// Runs `python3 -c CODE` as a job that holds the directory, 15 ms away, while `neighbour` runs at home.
+fn beside(neighbour: &str, code: &str, check: &str) {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(15));
+    arena.write("job.py", code);
+    arena.output(&format!(
+        "set -eu; mkdir queue taken; {neighbour}
+        afield run --on {} --own . --contain python3 job.py; touch done; {check}; wait",
+        arena.node_address()
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn a_watcher_that_takes_each_result_ends_no_job() {
+    afield_e2e::require(&["inotifywait"]);
+    let watcher = r#"coproc inotifywait -m -e moved_to,create --format %f queue 2> watching
+        exec 8<&"${COPROC[0]}"; watcher=$COPROC_PID
+        python3 -c 'import os, sys
+for name in map(str.strip, sys.stdin):
+    name == ".new" or os.rename("queue/" + name, "taken/" + name)' <&8 &
+        await grep -q established watching"#;
+    let code = "import os, time
+for n in range(40):
+    os.system(f'echo {n} > queue/.new; mv queue/.new queue/file{n}') == 0 or exit(1)
+    os.symlink('target', f'queue/link{n}')";
+    beside(
+        watcher,
+        code,
+        r#"await eval '[ "$(ls taken | wc -l)" = 80 ]'; kill $watcher"#,
+    );
+}
+
+#[test]
+fn removing_bytecode_ends_no_job() {
+    let cleaner = "for n in $(seq 60); do echo 'import time; time.sleep(0.005)' > m$n.py; done
+        until [ -e done ]; do [ ! -e __pycache__ ] || { sleep 0.1; rm -rf __pycache__ 2> /dev/null || :; touch cleaned; }; sleep 0.01; done &";
+    let code = "import sys; sys.dont_write_bytecode = False; sys.pycache_prefix = None
+for n in range(1, 61): __import__(f'm{n}')";
+    beside(cleaner, code, "await test -e cleaned");
+}
+
 #[test]
 fn a_repositorys_metadata_is_never_held() {
     let mut arena = arena();

@@ -1,6 +1,7 @@
 //! Slow and broken links, lost nodes, and killed afield processes (`docs/reference/recovery.md`).
 
 mod death;
+mod late_changes;
 mod link_faults;
 mod losses;
 mod orphans;

@@ -1,9 +1,9 @@
-//! A job that reads a file's former contents during an outage causes a lasting warning.
+//! If a job reads a file's former contents during an outage, the next build still has the edit.
 
-use afield_e2e::{Arena, Outcome, script};
+use afield_e2e::{Arena, Mode, Outcome, require, script, variants};
 use rustix::process::{Signal, kill_process};
 
-use crate::common::outage::{patient_node, until_named};
+use crate::common::outage::{mark_time, patient_node, prepare, renewed, until_named};
 
 /// The files that the job opens after [`EDITS`] has changed them.
 const STALE: [&str; 5] = ["backed-up", "checked-out", "d/moved", "in-place", "renamed"];
@@ -43,6 +43,7 @@ fn read_during_outage(arena: &mut Arena, option: &str, before: &str, after: &str
         until_named(arena, state);
         arena.prepare(&format!("agent={agent}; {script}"));
     }
+    mark_time(arena);
     kill_process(pid, Signal::USR1).unwrap();
     arena.start_relay(&[]);
 
@@ -51,54 +52,146 @@ fn read_during_outage(arena: &mut Arena, option: &str, before: &str, after: &str
     outcome
 }
 
-fn listed(arena: &Arena) -> Vec<String> {
-    let (outcome, prefix) = (
-        arena.run(&arena.afield(&["recover", "--stale"])),
-        format!("{}/", arena.work().display()),
-    );
-    outcome.expect_exit(0);
-    outcome
-        .output()
-        .lines()
-        .map(|line| line.replace(&prefix, ""))
-        .collect()
-}
-
-#[test]
-fn the_warning_lasts_until_a_change_or_a_dismissal() {
+fn renews_once(option: &str) {
     let mut arena = arena();
-    let first = read_during_outage(&mut arena, "--stay", EDITS, "sleep 1; echo newer > in-place");
-    let advice = format!("touch {}/backed-up ", arena.work().display());
-    assert_eq!(first.message().matches(&advice).count(), 1, "{}", first.message());
-    assert_eq!(listed(&arena), STALE);
+    let outcome = read_during_outage(&mut arena, option, EDITS, "sleep 1; echo newer > in-place");
+    let (message, notice) = (outcome.message(), "5 files changed during an outage");
+    assert_eq!(message.matches(notice).count(), 1, "{message}");
 
-    arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
-    let says = |options: &[&str]| {
-        let outcome = arena.run(&arena.afield(&[&["run", "--quiet"], options, &["true"]].concat()));
-        outcome.expect_exit(0);
-        outcome.message().to_string()
-    };
-    for options in [&["--on=node"][..], &["--on=home"], &["--on=node", "--spread"]] {
-        assert_eq!(says(options).matches(&advice).count(), 1, "{options:?}");
-    }
+    // The others were edited after `d/moved`.
+    let mut expected = [&STALE[..], &["early", "unread"]].concat();
+    expected.sort_unstable();
+    assert_eq!(renewed(&arena), expected);
+    let order = arena.output("ls -tr unread renamed backed-up checked-out in-place | tail -n 1");
+    assert_eq!(order, "in-place\n");
 
-    arena.prepare("touch backed-up; chmod 600 renamed");
-    assert_eq!(listed(&arena), STALE[1..]);
-    arena.run(&arena.afield(&["recover", "--dismiss"])).expect_exit(0);
-    assert_eq!(says(&["--on=node"]), "");
+    mark_time(&arena);
+    let next = arena.run(&arena.afield(&["run", "--quiet", "--on=node", option, "true"]));
+    next.expect_exit(0);
+    assert_eq!((&*next.message(), renewed(&arena)), ("", Vec::new()));
+    assert_eq!(arena.output("afield recover --stale"), "");
     arena.expect_clean();
 }
 
+variants! {
+    files_get_new_times_once {
+        plain: renews_once("--stay");
+        contained: renews_once("--contain");
+    }
+}
+
+const MAKEFILE: &str = "build/out: gen.c\n\tcp gen.c $@\ngen.c: gen.y\n\tcp gen.y $@\n";
+
+/// Runs `steps` in a contained job with these `options`. The link is cut after the first, and is back after the second, before which home runs
+/// `edit`. Returns the job's output, and then that of a build in another job.
+fn build_across_outage(options: &str, edit: &str, steps: [&str; 3]) -> String {
+    require(&["make"]);
+    let mut arena = prepare(Arena::new(Mode::TCP), ",volumes=yes");
+    arena.write("steps.py", script!("late_changes/steps.py"));
+    arena.write("Makefile", MAKEFILE);
+    arena.prepare("echo old > gen.y; cp gen.y gen.c");
+
+    let in_job = |arena: &Arena, script: &str| {
+        let mut job = arena.afield_script(script);
+        let options = options.split_whitespace().chain(["--contain", "--quiet"]);
+        job.arguments.splice(2..2, options.map(Into::into));
+        job
+    };
+    let mut job = in_job(&arena, r#"mkdir -p build; make -s; exec python3 steps.py "$@""#);
+    job.arguments.extend(["sh"].iter().chain(&steps).map(Into::into));
+    let job = arena.start(&job);
+    let guest = until_named(&arena, "step 1");
+
+    arena.stop_relay();
+    // The pause exceeds the delay from which a change counts as late.
+    arena.prepare(&format!("{edit}; sleep 1.1"));
+    kill_process(guest, Signal::USR1).unwrap();
+    until_named(&arena, "step 2");
+    arena.start_relay(&[]);
+    kill_process(guest, Signal::USR1).unwrap();
+
+    let outcomes = [job.wait(), arena.run(&in_job(&arena, "make -s; cat build/out"))];
+    outcomes.iter().for_each(|outcome| outcome.expect_exit(0));
+    arena.expect_clean();
+    outcomes
+        .iter()
+        .map(|outcome| outcome.output().to_string())
+        .collect()
+}
+
+const HOLD: &str = "held = open('gen.c'); sync = open('log', 'w')";
+const COMPILE: &str = "write('build/out', read('gen.c'))";
+const EDIT: &str = "echo new > gen.c";
+
 #[test]
-fn a_contained_job_is_warned() {
-    let mut arena = arena();
-    let outcome = read_during_outage(&mut arena, "--contain", EDITS, "sleep 1");
+fn an_output_in_a_volume_is_built_again() {
+    assert_eq!(
+        build_across_outage("--node-volume=build", EDIT, [HOLD, COMPILE, "pass"]),
+        "new\n"
+    );
+}
+
+#[test]
+fn an_output_that_is_written_after_the_outage_is_built_again() {
+    let write = "os.fsync(sync.fileno()); write('build/out', text)";
+    assert_eq!(
+        build_across_outage("--own=.", EDIT, [HOLD, "text = read('gen.c')", write]),
+        "new\n"
+    );
+}
+
+#[test]
+fn a_regenerated_file_hides_no_later_edit() {
+    let edits = "echo new > gen.y; cp gen.y gen.c; sleep 0.02; echo newest > gen.y";
+    assert_eq!(
+        build_across_outage("--node-volume=build", edits, [HOLD, COMPILE, "pass"]),
+        "newest\n"
+    );
+}
+
+/// As in `afield shell`, the job goes on after its reader.
+#[test]
+fn the_next_build_in_the_same_job_has_the_edit() {
+    let compiler = "input(); text = open('gen.c').read(); print(flush=True); input(); open('build/out', 'w').write(text)";
+    let start = format!(
+        "{HOLD}; child = subprocess.Popen(['python3', '-c', 'print(flush=True); ' + {compiler:?}], stdin=-1, stdout=-1); child.stdout.readline()"
+    );
+    let read = "os.write(child.stdin.fileno(), b'\\n'); child.stdout.readline()";
+    let build = "os.fsync(sync.fileno()); child.communicate(b'\\n'); os.system('make -s; cat build/out')";
+    assert_eq!(
+        build_across_outage("--node-volume=build", EDIT, [&start, read, build]),
+        "new\nnew\n"
+    );
+}
+
+/// The job's writes arrive late, so home invalidates their times.
+#[test]
+fn the_changes_of_the_job_itself_are_not_reported() {
+    let mut arena = prepare(Arena::new(Mode::TCP), "");
+    arena.write("steps.py", script!("late_changes/steps.py"));
+    let mut job = arena.afield_script(r#"exec python3 steps.py "$@""#);
+    job.arguments.splice(2..2, ["--own=.", "--quiet"].map(Into::into));
+    let rounds = "begin()
+for n in range(200): write(f'f{n}', 'old'); write(f'f{n}', 'new'); read(f'f{n}'); os.stat(f'f{n}')";
+    let steps = ["sh", "write('first', 'x'); os.stat('first')", rounds];
+    job.arguments.extend(steps.map(Into::into));
+    let job = arena.start(&job);
+    let guest = until_named(&arena, "step 1");
+
+    arena.stop_relay();
+    kill_process(guest, Signal::USR1).unwrap();
+    until_named(&arena, "step begun");
+    arena.prepare("sleep 1.1");
+    arena.start_relay(&[]);
+    kill_process(guest, Signal::USR1).unwrap();
+
+    let outcome = job.wait();
+    outcome.expect_exit(0);
     assert!(
-        outcome.message().contains("5 files changed during an outage"),
+        !outcome.message().contains("old contents"),
         "{}",
         outcome.message()
     );
-    assert_eq!(listed(&arena), STALE);
     arena.expect_clean();
 }
 
@@ -113,7 +206,7 @@ fn a_late_event_hides_no_replaced_directory() {
     // The pauses exceed the error of the clocks, and the delay from which a change counts as late.
     let after = "sleep 0.2; kill -CONT $agent; sleep 1";
     read_during_outage(&mut arena, "--stay", before, after);
-    assert_eq!(listed(&arena), ["d/moved"]);
+    assert_eq!(renewed(&arena), ["d/moved"]);
     arena.expect_clean();
 }
 
@@ -126,9 +219,9 @@ for n in range(17000): os.link("unread", str(n)); os.unlink(str(n))'"#;
     let before = format!("kill -STOP $agent; {flood}; {EDITS}");
     read_during_outage(&mut arena, "--stay", &before, "sleep 1; kill -CONT $agent");
 
-    // In doubt, the files that were made just before the outage are named too.
-    let mut files = listed(&arena);
-    files.retain(|name| !["same", "unread", "reads.py"].contains(&name.as_str()));
+    // In doubt, the files that were made just before the outage are renewed too.
+    let mut files = renewed(&arena);
+    files.retain(|name| !["early", "same", "unread", "reads.py"].contains(&name.as_str()));
     assert_eq!(files, STALE);
     arena.expect_clean();
 }

@@ -1,9 +1,9 @@
-//! The warning about edits during an outage survives the end of the job, the session and the agent.
+//! The record of edits during an outage survives the end of the job, the session and the agent.
 
 use afield_e2e::{Arena, Mode, Running, script, until, variants};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::outage::{kill_agent, prepare, until_named};
+use crate::common::outage::{kill_agent, mark_time, prepare, renewed, until_named};
 
 /// Starts a job with a volume, which has the files in its cache. Returns it with its guest.
 fn start(options: &[&str]) -> (Arena, Running, Pid) {
@@ -49,17 +49,11 @@ fn read_and_exit(arena: &Arena, guest: Pid) {
     kill_process(guest, Signal::USR1).unwrap();
 }
 
-/// Returns the names in the warning of a new job on the node.
-fn named_by_next_job(arena: &Arena) -> Vec<String> {
-    let outcome = arena.run(&arena.afield_script("true"));
-    outcome.expect_exit(0);
-
-    let (message, prefix) = (outcome.message(), format!("{}/", arena.work().display()));
-    let warnings = message
-        .lines()
-        .filter(|line| line.contains("changed during an outage"));
-    let words = warnings.flat_map(|line| line.split([' ', '`']));
-    Vec::from_iter(words.filter_map(|word| Some(word.strip_prefix(&prefix)?.to_owned())))
+/// Returns the files that get a new time when a job starts on the node.
+fn renewed_by_next_job(arena: &Arena) -> Vec<String> {
+    mark_time(arena);
+    arena.run(&arena.afield_script("true")).expect_exit(0);
+    renewed(arena)
 }
 
 /// Ends the job at home. It is not reaped yet, since its guest would then count as left behind.
@@ -82,14 +76,14 @@ fn hold_for_good(arena: &Arena, point: &'static str, step: impl FnOnce()) {
 }
 
 variants! {
-    edits_are_named {
+    edits_are_renewed {
         after_ctrl_c_and_a_stop_of_the_agent: ends_during_outage(&["--contain"], |arena, job| {
             interrupt(job);
             stop_agent(arena);
         });
         after_ctrl_c_and_a_job_that_gives_the_session_up: ends_during_outage(&[], |arena, job| {
             interrupt(job);
-            // An update that came after the next job's warning would repeat it. A dash marks a file as changed.
+            // An update that came after the next job's start would renew the file again. A dash marks a file as changed.
             until_in_snapshot(arena, "- $PWD/early");
 
             let next = arena.afield(&["run", "--on=node", "--node-volume=build", "true"]);
@@ -120,44 +114,68 @@ fn ends_during_outage(options: &[&str], end: fn(&Arena, &Running)) {
     let listed = arena.output(r#"afield recover --stale | sed "s|$PWD/||""#);
     assert_eq!(Vec::from_iter(listed.lines()), stale);
     arena.start_relay(&[]);
-    assert_eq!(named_by_next_job(&arena), stale);
+    assert_eq!(renewed_by_next_job(&arena), stale);
 
     // Now that the link is back, edits are safe.
     arena.prepare("touch early same");
     stop_agent(&arena);
-    assert_eq!(named_by_next_job(&arena), ["d/moved", "late"]);
+    assert_eq!(renewed_by_next_job(&arena), [""; 0]);
     job.reap();
     arena.expect_clean();
 }
 
 #[test]
-fn a_session_that_resumes_names_only_what_was_read() {
+fn a_session_that_resumes_renews_only_what_was_read() {
     let (mut arena, job, guest) = start(&["--contain"]);
     arena.stop_relay();
-    arena.prepare("echo new | tee early unread");
+    // The pause exceeds a tick of the kernel's clock.
+    arena.prepare("echo new > unread; sleep 0.02; echo new > early");
     interrupt(&job);
     read_and_exit(&arena, guest);
+    mark_time(&arena);
     arena.start_relay(&[]);
 
     until_no_snapshot(&arena);
-    arena.prepare("touch same");
-    assert_eq!(named_by_next_job(&arena), ["early"]);
+    assert_eq!(renewed(&arena), ["early"]);
     job.reap();
     arena.expect_clean();
 }
 
 #[test]
-fn without_an_outage_nothing_is_named() {
+fn without_an_outage_nothing_is_renewed() {
     let (mut arena, job, _) = start(&["--contain"]);
     arena.prepare("echo new > early");
-    assert_eq!(named_by_next_job(&arena), [""; 0]);
+    assert_eq!(renewed_by_next_job(&arena), [""; 0]);
     assert_eq!(arena.output("afield recover --stale"), "");
 
     stop_agent(&arena);
     job.wait().expect_exit(125);
     arena.prepare("echo new > late");
-    assert_eq!(named_by_next_job(&arena), [""; 0]);
+    assert_eq!(renewed_by_next_job(&arena), [""; 0]);
     arena.expect_clean();
+}
+
+/// The agent dies before the reader has ended.
+#[test]
+fn a_job_at_home_renews_the_listed_files() {
+    let (mut arena, job, guest) = start(&["--contain"]);
+    arena.stop_relay();
+    // The pause exceeds the delay from which a change counts as late.
+    arena.prepare("echo new > early; sleep 1.1");
+    kill_process(guest, Signal::USR1).unwrap();
+    until_named(&arena, "reads early");
+    mark_time(&arena);
+    arena.start_relay(&[]);
+    until("the report", || (!renewed(&arena).is_empty()).then_some(()));
+    arena.run(&arena.afield_script("true")).expect_exit(0);
+    kill_agent(&arena, &job, true);
+
+    mark_time(&arena);
+    arena
+        .run(&arena.afield(&["run", "--on=home", "true"]))
+        .expect_exit(0);
+    assert_eq!(renewed(&arena), ["early"]);
+    job.reap();
 }
 
 fn until_no_snapshot(arena: &Arena) {

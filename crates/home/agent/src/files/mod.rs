@@ -2,5 +2,6 @@
 
 pub(crate) mod checkout;
 pub(crate) mod program;
+pub(crate) mod stale_sources;
 pub(crate) mod unlocks;
 pub(crate) mod write_protection;

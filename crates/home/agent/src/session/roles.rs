@@ -1,7 +1,7 @@
 //! The interfaces through which the file service, the access rules and the lock service ask about a session.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -11,6 +11,7 @@ use afield_linux::Pid;
 use super::Session;
 use super::export::confinement::Owner;
 use super::export::delegation::named_trees;
+use crate::files::stale_sources;
 use crate::process::daemons::served_jobs;
 use crate::process::job::Job;
 use crate::process::undo;
@@ -61,6 +62,10 @@ impl Occupancy for Session {
             let path = path.as_os_str().as_bytes();
             is_named(path) || path.strip_suffix(b"-shm").is_some_and(is_named)
         })
+    }
+
+    fn is_tracked(&self, file: &Path) -> bool {
+        stale_sources::is_tracked(file)
     }
 }
 

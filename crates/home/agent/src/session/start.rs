@@ -172,10 +172,7 @@ pub fn start_job(
     }
     drop(reservations);
 
-    session.outages.warn_of_unreported_reads()?;
-    if request.supervisor.is_none() {
-        session.outages.remind_of_stale_reads(pid)?;
-    }
+    session.outages.settle_unreported_reads()?;
 
     PausePoint::AgentStart.reach();
     send_start(session, &entry, request)

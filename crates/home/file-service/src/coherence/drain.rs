@@ -103,9 +103,7 @@ impl Coherence {
             );
         }
         let own = event.pid == self.pid;
-        if !own {
-            unseen::record_event(state, event);
-        }
+        unseen::record_event(state, event, own, authors);
 
         // If only one session can have made the change, that session already knows about it.
         let author = match authors.len() {

@@ -37,8 +37,7 @@ pub(super) struct Listener {
     pub(super) has_recall: bool,
     /// The inodes whose leases are recalled in the next frame.
     pub(super) lock_recalls: HashSet<u64>,
-    /// Set from the node's first delegation on.
-    pub(super) unseen: Option<UnseenChanges>,
+    pub(super) unseen: UnseenChanges,
     /// A callback that sends the pending file cache invalidations to this node.
     pub(super) notifier: Option<Notifier>,
     /// Whether the node has no guests, so that invalidations can wait for the next frame.
@@ -61,7 +60,7 @@ impl Listener {
             writable_directories: WritableDirectories::default(),
             has_recall: false,
             lock_recalls: Default::default(),
-            unseen: None,
+            unseen: UnseenChanges::default(),
             notifier: None,
             is_resting: false,
         }

@@ -96,7 +96,7 @@ use remounts::Remounts;
 use sources::{Interface, Sources};
 pub use subscription::{LogPosition, Subscription};
 pub(crate) use sys::ignore_lease_signals;
-pub(crate) use unseen::ForeignChange;
+pub(crate) use unseen::{ForeignChange, Missed};
 pub use watch::{Mark, Search, Writers};
 pub(crate) use writers::{has_no_writers, has_writer};
 

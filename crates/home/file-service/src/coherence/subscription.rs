@@ -336,7 +336,7 @@ impl Subscription {
         if let Some(listener) = state.listeners.get_mut(&self.number) {
             listener.hot.remove(&inode);
             listener.writable_directories.forget(inode);
-            listener.unseen.iter_mut().for_each(|unseen| unseen.forget(inode));
+            listener.unseen.forget(inode);
         }
         let watcher = Watcher {
             session: self.number,
@@ -480,9 +480,7 @@ impl Piggyback for InvalidationSource {
         (listener.lock_recalls).retain(|inode| {
             invalidation::append_recall(&mut news.changes, Delegation::Locks(*inode)).is_err()
         });
-        if let Some(unseen) = &mut listener.unseen {
-            unseen.append_recall(&mut news.changes);
-        }
+        listener.unseen.append_recall(&mut news.changes);
 
         debug_assert!(
             !listener.log.has_pending(&listener.end),

@@ -1,46 +1,38 @@
-//! Detects that a job's deferred change collides with another process's.
+//! Refuses a node's request if it collides with another process's change.
 //!
-//! Most deferred requests are buffered writes. They take effect after the changes that the node [has not seen](ForeignChange), as if
-//! the job had been a little slower. Two kinds cannot be treated so:
+//! Most requests take effect after the changes that the node [has not seen](ForeignChange), as if the job had been a little slower.
+//! Two kinds cannot be treated so:
 //!
-//! * A request [claims](CLAIMS_NAME) a name that another process has changed. Its success would prove nothing: that process may have
-//!   made a lock file, updated the data and removed the lock, all while the job "took" the lock on its node and read its cache.
-//! * A request is *late*, as after an outage, and changes what another process has changed. A formatter must not overwrite
-//!   what the user has saved in the meantime.
+//! * A deferred request [claims](CLAIMS_NAME) a name that another process has changed. Its success would prove nothing: that process may
+//!   have made a lock file, updated the data and removed the lock, all while the job "took" the lock on its node and read its cache.
+//! * A [late change](super::late_changes) would destroy another process's work.
 //!
-//! A request that fails at home is a third kind, which [`deferred`](super::deferred) finds.
+//! A deferred request that fails at home is a third kind, which [`deferred`](super::deferred) finds.
+//!
+//! Each request is examined once, in the order of arrival, because the next frame may already have another view.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
 
 use afield_abi::fuse::{Opcode, RequestHeader};
-use afield_link::deferred::{CLAIMS_NAME, CLAIMS_NEW_NAME, is_delegated, links_source};
-use afield_linux::Timer;
+use afield_link::deferred::{CLAIMS_NAME, CLAIMS_NEW_NAME, is_delegated};
+use afield_sync::Mutex;
 use rustix::io::Errno;
 
 use super::decode::RequestCursor;
-use super::delegation::{changed_by, inode_named};
-use super::{CachePolicy, Tree};
+use super::delegation::inode_named;
+pub(super) use super::late_changes::DELAY_MAX;
+use super::late_changes::{LateChanges, Verdict};
+use super::{CachePolicy, Result, Tree, bytecode};
 use crate::coherence::{ForeignChange, Subscription};
-
-/// The age from which a request is late.
-pub(super) const DELAY_MAX: Timer = Timer::new("late-changes", Duration::from_secs(1), Duration::ZERO);
-
-/// A change by another process that a request must not follow.
-#[derive(Debug)]
-pub(super) struct Collision {
-    change: ForeignChange,
-    is_late: bool,
-}
 
 #[derive(Debug)]
 pub(super) struct Collisions {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
-    /// The node's latest [clock](afield_link::deferred::Delegation::Clock).
-    deferred_at_ns: AtomicU64,
+    pub(super) late: LateChanges,
+    /// The ID of the last request that was refused, and the reason. Such a request is answered before the next is examined.
+    refused: Mutex<Option<(u64, Verdict)>>,
 }
 
 impl Collisions {
@@ -48,25 +40,56 @@ impl Collisions {
         Self {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
-            deferred_at_ns: AtomicU64::new(0),
+            late: LateChanges::new(tree),
+            refused: Mutex::default(),
         }
     }
 
-    /// Records when the node has deferred the following requests.
-    pub(super) fn set_time(&self, time_ns: u64) {
-        self.deferred_at_ns.store(time_ns, Ordering::Relaxed);
+    /// Decides whether to refuse a request.
+    pub(super) fn examine(&self, opcode: Opcode, request: &RequestCursor<'_>) -> bool {
+        let verdict = self.cache.coherence().and_then(|session| {
+            let lost = self.begin_claim(session, request).map(Verdict::Collision);
+            lost.or_else(|| self.late.judge(session, opcode, request.clone()))
+        });
+        let Some(verdict) = verdict else { return false };
+        *self.refused.lock() = Some((request.header.unique, verdict));
+        true
     }
 
-    fn is_late(&self) -> bool {
-        let then = SystemTime::UNIX_EPOCH + Duration::from_nanos(self.deferred_at_ns.load(Ordering::Relaxed));
-        then.elapsed().is_ok_and(|age| age > DELAY_MAX.get())
+    /// Fails if the request with this `header` has been refused.
+    pub(super) fn check(&self, header: &RequestHeader) -> Result<()> {
+        match &*self.refused.lock() {
+            Some((unique, Verdict::Collision(_))) if *unique == header.unique => Err(Errno::BUSY),
+            // This makes the node's kernel look the path up again.
+            Some((unique, Verdict::Moved)) if *unique == header.unique => Err(Errno::STALE),
+            _ => Ok(()),
+        }
     }
 
-    /// Returns the collision of a request, if the node has deferred that under a delegation.
-    pub(super) fn find(&self, opcode: Opcode, request: &RequestCursor<'_>) -> Option<Collision> {
+    /// Describes the collision of a request that has just been answered, if it has had one.
+    pub(super) fn finish(&self, request: &RequestCursor<'_>) -> Option<String> {
         let header = request.header;
-        let session = self.cache.coherence();
-        let session = session.filter(|session| is_delegated(&header) && session.has_unseen())?;
+        let session = self.cache.coherence().filter(|_| is_claim(&header));
+        // Another process may have come between the examination and the execution.
+        let winner = session.and_then(Subscription::end_claim);
+
+        match self
+            .refused
+            .lock()
+            .take_if(|(unique, _)| *unique == header.unique)
+        {
+            Some((_, Verdict::Collision(text))) => return Some(text),
+            Some((_, Verdict::Moved)) | None => {}
+        }
+        Some(self.describe(&winner?, request))
+    }
+
+    /// Describes the collision of a request that claims a name which another process has changed.
+    fn begin_claim(&self, session: &Subscription, request: &RequestCursor<'_>) -> Option<String> {
+        let header = request.header;
+        if !is_claim(&header) {
+            return None;
+        }
 
         let names = request.clone().changed_names();
         let claims = names.iter().zip([CLAIMS_NAME, CLAIMS_NEW_NAME]);
@@ -78,46 +101,24 @@ impl Collisions {
             [(directory, old), _] => inode_named(&self.tree, directory, old).ok().flatten(),
             _ => None,
         };
-        if let Some(change) = first_unseen(session, claimed.chain(moved.map(ForeignChange::Moved))) {
-            return Some(Collision {
-                change,
-                is_late: false,
-            });
-        }
-        if !self.is_late() {
-            return None;
-        }
 
-        // A link does not depend on the data of its source.
-        let files = match links_source(&header) {
-            true => Vec::new(),
-            false => changed_by(&self.tree, opcode, request.clone()).unwrap_or_default(),
-        };
-        let changed = names
-            .into_iter()
-            .flat_map(changes_to)
-            .chain(files.into_iter().map(ForeignChange::Data));
-        let change = first_unseen(session, changed.chain([ForeignChange::Unknown]))?;
-        Some(Collision {
-            change,
-            is_late: true,
-        })
+        let mut rivals = Vec::from_iter(claimed.chain(moved.map(ForeignChange::Moved)));
+        if bytecode::is_cache(&self.tree, header.inode) {
+            rivals.clear();
+        }
+        let own = names.into_iter().flat_map(changes_to).collect();
+        Some(self.describe(&session.begin_claim(rivals, own)?, request))
     }
 
-    /// Like [`find`](Self::find), but returns a description for the user.
-    pub(super) fn describe(&self, opcode: Opcode, request: &RequestCursor<'_>) -> Option<String> {
-        let Collision { change, is_late } = self.find(opcode, request)?;
-        let own = || {
-            self.tree
-                .shown_path(request.header.inode, request.clone().entry_name())
-        };
-        let (path, what) = match &change {
+    fn describe(&self, winner: &ForeignChange, request: &RequestCursor<'_>) -> String {
+        let own = || (self.tree).shown_path(request.header.inode, request.clone().entry_name());
+        let (path, what) = match winner {
             ForeignChange::Unknown => {
                 let cause = "the kernel has dropped the reports of other processes' changes";
-                return Some(format!("cannot change {:?}: {cause}", own()));
+                return format!("cannot change {:?}: {cause}", own());
             }
             ForeignChange::Name(directory, name) => {
-                let name = std::ffi::CString::new(&**name).ok();
+                let name = CString::new(&**name).ok();
                 (self.tree.shown_path(*directory, name.as_deref()), "it")
             }
             ForeignChange::Names(_) => (own(), "its directory"),
@@ -125,15 +126,17 @@ impl Collisions {
                 (self.tree.shown_path(*inode, None), "it")
             }
         };
-
-        let when = match is_late {
-            true => "while the job's change was delayed",
-            false => "at the same time",
-        };
-        Some(format!(
-            "cannot change {path:?}: another process has changed {what} {when}"
-        ))
+        format!("cannot change {path:?}: another process has changed {what} at the same time")
     }
+}
+
+/// Returns whether a request may claim a name or a file.
+fn is_claim(header: &RequestHeader) -> bool {
+    let is_rename = matches!(
+        Opcode::from_wire(header.opcode),
+        Some(Opcode::Rename | Opcode::Rename2)
+    );
+    is_delegated(header) && (is_rename || header.padding & CLAIMS_NAME != 0)
 }
 
 /// Returns the changes that may concern an entry.
@@ -143,13 +146,6 @@ fn changes_to((directory, name): (u64, &CStr)) -> [ForeignChange; 3] {
         ForeignChange::Names(directory),
         ForeignChange::Unknown,
     ]
-}
-
-fn first_unseen(
-    session: &Subscription,
-    mut changes: impl Iterator<Item = ForeignChange>,
-) -> Option<ForeignChange> {
-    changes.find(|change| session.is_unseen(change))
 }
 
 /// Returns whether a request that has failed with `errno` has only removed a name that another process had just removed.

@@ -19,6 +19,7 @@ use rustix::fs::{OFlags, StatVfsMountFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
+use super::cache_policy::may_change;
 use super::collisions::Collisions;
 use super::decode::RequestCursor;
 use super::descriptor_budget::OpenAllowance;
@@ -125,19 +126,19 @@ impl Deferral {
             | flag(executes, EXECUTES))
     }
 
-    /// Examines home's `reply` to a FUSE request. If the request was deferred and has failed, this invalidates the
-    /// node's cache of the affected inodes, and returns a description for the user.
+    /// Examines home's `reply` to a FUSE request. If the request has collided, or was deferred and has failed, this invalidates the
+    /// node's cache of the affected inodes, and returns a description for the user. Its job must then end.
     ///
-    /// The request must have been executed [in arrival order](super::FileService::is_in_order). Call before sending the
+    /// Such a request is executed [in arrival order](super::FileService::is_in_order). Call before sending the
     /// reply or reading the node's next frame.
     pub fn failure(&self, request: &[u8], reply: &[u8]) -> Option<String> {
         let request = RequestCursor::new(request).ok()?;
-        let opcode = Opcode::from_wire(request.header.opcode).filter(|_| is_deferred(&request.header))?;
+        let opcode = Opcode::from_wire(request.header.opcode)
+            .filter(|it| may_change(*it) || is_deferred(&request.header))?;
 
-        // Another process may have come between the check before the request and its execution.
-        let collision = self.collisions.describe(opcode, &request);
-        let error = self.check_reply(opcode, request, reply);
-        collision.or(error)
+        let collision = self.collisions.finish(&request);
+        let error = is_deferred(&request.header).then(|| self.check_reply(opcode, request, reply));
+        collision.or(error.flatten())
     }
 
     fn check_reply(&self, opcode: Opcode, mut request: RequestCursor<'_>, reply: &[u8]) -> Option<String> {
@@ -229,11 +230,11 @@ impl Deferral {
                 }
                 None
             }
-            // Another process has removed or replaced the new entry at once.
+            // Another process has taken the new entry away at once. Only a file that the guest has opened is still needed.
             Ok((entry, _)) => {
                 self.cache.forget_inode(entry.inode, 1);
                 self.cache.invalidate(inode);
-                Some(afield_linux::Errno::ESTALE)
+                (opcode == Opcode::Create).then_some(afield_linux::Errno::ESTALE)
             }
             Err(_) => {
                 self.cache.invalidate(inode);

@@ -91,7 +91,6 @@ impl Delegations {
         // Another node's change either sees this grant, or has begun before the second test. The first one keeps a change
         // that is waiting for a recall from needing another.
         let session = self.cache.coherence()?;
-        session.track_unseen();
         if session.are_others_changing() || self.hold(pid, inode).is_none() || session.are_others_changing() {
             return None;
         }

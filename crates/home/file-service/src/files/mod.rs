@@ -22,6 +22,8 @@
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
 //! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
 //! | `deferred`, `collisions` | changes acknowledged before they are executed; other processes' changes at the same time |
+//! | `late_changes`, `own_changes` | changes that the link has delayed, and who has changed a file last |
+//! | `bytecode` | Python's cache, which other processes may remove at any time |
 //! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
 //! | `dates` | the times that a node has chosen for its changes |
 //! | `link_sources` | the other files to which a node may defer hard links |
@@ -42,6 +44,7 @@
 mod aliases;
 mod atime;
 mod attributes;
+mod bytecode;
 mod cache_file;
 mod cache_policy;
 mod callers;
@@ -64,6 +67,7 @@ mod hash;
 pub mod init;
 pub(crate) mod inodes;
 mod labels;
+mod late_changes;
 mod link_sources;
 mod lock_leases;
 pub mod lock_memory;
@@ -72,6 +76,7 @@ mod lost_names;
 mod names;
 mod open;
 mod overlay_links;
+mod own_changes;
 mod owner_locks;
 mod places;
 mod post_op;
@@ -461,6 +466,15 @@ impl FileService {
         RequestCursor::new(request).is_ok_and(|request| self.needs_order(request))
     }
 
+    /// Returns whether a request that is not [in order](Self::is_in_order) collides with another process's change. Call as it arrives. If so,
+    /// [handle](Self::handle) it before the next.
+    pub fn collides(&self, request: &[u8]) -> bool {
+        RequestCursor::new(request).is_ok_and(|request| {
+            let opcode = Opcode::from_wire(request.header.opcode);
+            opcode.is_some_and(|opcode| self.deferral.collisions.examine(opcode, &request))
+        })
+    }
+
     fn needs_order(&self, mut request: RequestCursor<'_>) -> bool {
         match Opcode::from_wire(request.header.opcode) {
             _ if is_deferred(&request.header) => true,
@@ -513,11 +527,11 @@ impl FileService {
         let session = self.cache.coherence().ok_or(Errno::INVAL)?;
         match delegation {
             Delegation::Files => session.holder.take_back(),
-            Delegation::View(number) => session.set_seen(number),
+            Delegation::View(number) => session.set_view(number),
             Delegation::Locks(inode) => self.open_files.lock_leases.end(inode),
             Delegation::Spares => self.names.spares.clear(),
             Delegation::Sources(latest) => self.deferral.sources.take_back(latest),
-            Delegation::Clock(time) => self.deferral.collisions.set_time(time),
+            Delegation::Clock(time) => self.deferral.collisions.late.set_time(time),
             Delegation::Readings(is_on) => session.set_readings(is_on),
             Delegation::Date(date) => self.dates.set(date),
             Delegation::Reading(_) => return Err(Errno::INVAL),
@@ -532,8 +546,11 @@ impl FileService {
         reply: &mut Reply<'_>,
     ) -> Result<Outcome> {
         let header = request.header;
-        if self.deferral.collisions.find(opcode, request).is_some() {
-            return Err(Errno::BUSY);
+        if may_change(opcode) {
+            if self.needs_order(request.clone()) {
+                self.deferral.collisions.examine(opcode, request);
+            }
+            self.deferral.collisions.check(&header)?;
         }
         if self.changes_superseded(opcode, request) {
             // This makes the node's kernel look the path up again.
@@ -569,11 +586,16 @@ impl FileService {
         let (whole, dating) = (request.clone(), self.dates.begin(&self.tree, opcode, request));
         let outcome = match self.dispatch(opcode, request, reply) {
             Err(errno) if collisions::is_redundant_removal(opcode, &header, errno) => Outcome::Reply,
-            outcome => outcome?,
+            Err(errno) => {
+                bytecode::excuse(self, (opcode, whole.clone()), errno, reply).map(|()| Outcome::Reply)?
+            }
+            Ok(outcome) => outcome,
         };
         if let Some(dating) = dating {
             self.dates.finish(&self.tree, &self.cache, dating);
         }
+        own_changes::note(&self.tree, opcode, whole.clone());
+        self.deferral.collisions.late.note(opcode, whole.clone());
         if let Some(session) = self.cache.coherence() {
             for mark in still_held {
                 let names = whole.clone().changed_names();

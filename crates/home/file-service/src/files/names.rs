@@ -569,6 +569,7 @@ impl Names {
         for (named, to) in moves.into_iter().flatten() {
             if let Some(inode) = named.unwrap_or_else(|| self.tree.inode_at(to)) {
                 self.tree.renamed(&inode, to);
+                inode.own_changes.note();
                 inode.other_names.lock().remove(from);
             }
         }

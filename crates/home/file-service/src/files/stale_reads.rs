@@ -1,23 +1,25 @@
 //! Finds the files that a node has opened from its cache after they had changed.
 //!
 //! The log says when a file, or a name on its path, first changed unknown to the node. Some entries are only precautions, and an
-//! overflow concerns all files, so the file's own status must confirm those.
+//! overflow concerns all files, so the file's own status must confirm that another process has changed it.
 //!
 //! Removed files are left out, because build tools notice that without comparing times. So are symbolic links and listings.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
+use std::ffi::{CString, OsString};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_link::invalidation::Change;
 use afield_link::outage::{CachedOpens, LATE_MS};
 use afield_link::wall_clock::now_ms;
 use afield_linux::Pid;
+use rustix::fs::{Mode, OFlags};
 
-use super::inodes::InodeIdentity;
-use super::{FileService, Tree, proc_path};
+use super::inodes::{InodeIdentity, stat_descriptor};
+use super::{FileService, Tree, own_changes, proc_path};
 use crate::chain::File;
 
 /// How much earlier than its change a file's time can be, on the coarsest file systems.
@@ -73,8 +75,9 @@ pub fn changed_since(files: &FileService, cached: &CachedFiles, contact_ms: u64)
     changes.map(|(path, _)| path).collect()
 }
 
-/// Returns the paths at home of those `opens` that may have given a guest outdated contents.
-pub fn find(files: &FileService, opens: &CachedOpens) -> Vec<PathBuf> {
+/// Returns the paths at home of those `opens` that may have given a guest outdated contents, each with whether an outage has held the
+/// change up, rather than a stall of under a second.
+pub fn find(files: &FileService, opens: &CachedOpens) -> Vec<(PathBuf, bool)> {
     let Some(missed) = Missed::read(files, opens.position, 0, opens.contact_ms) else {
         return Vec::new();
     };
@@ -83,9 +86,40 @@ pub fn find(files: &FileService, opens: &CachedOpens) -> Vec<PathBuf> {
     let stale = opens.files.iter().filter_map(|&(inode, opened_ms)| {
         let (path, changed_ms) = missed.first_change(&files.tree, inode, opens.contact_ms)?;
         let is_late = opens.was_away || changed_ms.saturating_add(LATE_MS) <= now_ms;
-        (is_late && changed_ms <= opened_ms).then_some(path)
+        (changed_ms <= opened_ms).then_some((path, is_late))
     });
     stale.collect()
+}
+
+/// Returns the paths at home of the files that the node knows, and that other processes have changed since the log's `position` and closed.
+pub fn edited_since(files: &FileService, position: u64) -> Vec<PathBuf> {
+    let Some(missed) = Missed::read(files, position, 0, 0) else {
+        return Vec::new();
+    };
+
+    let mut known = files
+        .tree
+        .inodes
+        .select(|inode| inode.identity.kind == libc::S_IFREG);
+    known.retain(|inode| {
+        let entry = inode.parent().zip(inode.name().map(CString::into_bytes));
+        missed.contents.contains_key(&inode.id) || entry.is_some_and(|it| missed.names.contains_key(&it))
+    });
+
+    let is_closed = |path: &PathBuf| {
+        let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        file.is_ok_and(|file| !files.cache.may_have_writer(file.as_fd(), Pid::NONE))
+    };
+    let edited = known
+        .iter()
+        .filter_map(|inode| missed.first_change(&files.tree, inode.id, 0));
+    edited.map(|(path, _)| path).filter(is_closed).collect()
+}
+
+/// Returns whether the node has made the latest change to the file at `path`.
+pub fn is_result(files: &FileService, path: &Path) -> bool {
+    let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    (file.and_then(stat_descriptor)).is_ok_and(|status| own_changes::is_latest(&files.tree, &status))
 }
 
 impl Missed {
@@ -126,10 +160,11 @@ impl Missed {
 
         let file = tree.resolve(Pid::NONE, &path, true).ok()?;
         let status = tree.layers().stat(&file).ok()?;
-        let time = status.stx_ctime;
-        let status_ms = (time.tv_sec as u64)
-            .saturating_mul(1000)
-            .saturating_add(u64::from(time.tv_nsec) / 1_000_000);
+        if own_changes::is_latest(tree, &status) {
+            return None;
+        }
+
+        let status_ms = own_changes::change_time(&status).as_millis() as u64;
         let changed_ms = if status_ms >= noticed_ms.min(contact_ms).saturating_sub(GRANULARITY_MS) {
             // An agent that was stopped has noticed the change late.
             noticed_ms.min(status_ms)

@@ -52,6 +52,9 @@ pub trait Occupancy: Send + Sync {
 
     /// Returns whether the user has named `file` itself, or its database, for the node to grant its locks to the job of guest `pid`.
     fn names_file(&self, pid: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool;
+
+    /// Returns whether a repository tracks `file`. This can take milliseconds.
+    fn is_tracked(&self, file: &Path) -> bool;
 }
 
 /// Home's file tree as one session sees it.

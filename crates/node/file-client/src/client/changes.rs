@@ -51,7 +51,10 @@ impl Client {
         for recall in news.recalls {
             match recall {
                 // No delegation is used until the kernel has applied these invalidations.
-                Delegation::View(_) => self.give_back(recall),
+                Delegation::View(view) => {
+                    self.view = view;
+                    self.give_back(recall);
+                }
                 Delegation::Clock(time) => self.clock.observe(time, self.now),
                 _ => {}
             }

@@ -42,8 +42,8 @@ use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::{
-    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, Delegation, HOLDS, LINKS_MAX, LINKS_SOURCE,
-    Scope, assigned_id, is_metadata,
+    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope,
+    assigned_id, is_metadata,
 };
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
@@ -569,11 +569,6 @@ impl Deferral<'_, '_> {
     /// done nothing, if the request must wait for home after all.
     fn commit(&mut self, created: Option<u64>) -> Option<()> {
         self.check_unread()?;
-        if self.is_delegated()
-            && let Some(time) = self.client.clock.report(self.now)
-        {
-            self.client.give_back(Delegation::Clock(time));
-        }
         let (client, touched) = (&mut *self.client, &self.touched);
         let changes_names = self.request.opcode.changes_names();
 

@@ -78,6 +78,8 @@ pub struct RequestContext {
     pub copy: Option<Vec<u8>>,
     /// If this is set, no prefetched reply is used.
     pub note: Option<Note>,
+    /// Set if the caller relies on an outdated version of the file that it changes.
+    pub former_view: Option<super::FormerView>,
 
     pub call: Option<CallKind>,
     /// False for a close during exit or `execve`.

@@ -9,7 +9,7 @@
 //! | [`leased`] | the locks and opens of the files that the user has named |
 //! | [`predictions`], [`listings`] | their attributes and entries while changes are on their way |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
-//! | [`outage`] | what changes while home is away |
+//! | [`outage`], [`lateness`] | what changes while home is away, and how home learns what a request could know |
 //! | [`wal_headers`] | the order in which SQLite's mapped index is written back |
 //! | [`proc_sizes`] | the attributes that the kernel must ask for each time |
 //! | [`outbox`] | the requests to home |
@@ -22,6 +22,7 @@ mod delegation;
 mod file_systems;
 mod hashes;
 mod interface;
+mod lateness;
 mod leased;
 mod listings;
 mod locking;
@@ -59,6 +60,7 @@ use afield_link::wire::WireError;
 use afield_linux::Errno;
 
 pub use self::interface::{Awaited, CallKind, Caller, Event, HomeReply, Question, RequestContext, Treatment};
+pub use self::lateness::FormerView;
 pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
@@ -120,6 +122,8 @@ pub struct Client {
     pub free_space: FreeSpace,
     spares: SpareInodes,
     clock: HomeClock,
+    /// The latest [view](Delegation::View) that home has recalled.
+    view: u64,
     dates: Dates,
     /// The time since which home has owed a reply to a deferred request and sent none.
     unconfirmed_since: Instant,
@@ -171,6 +175,7 @@ impl Client {
             free_space: FreeSpace::default(),
             spares: SpareInodes::default(),
             clock: HomeClock::default(),
+            view: 0,
             dates: Dates::default(),
             unconfirmed_since: now,
             stale_at: None,

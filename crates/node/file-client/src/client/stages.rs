@@ -178,6 +178,13 @@ impl Client {
         request: &mut Request<'_>,
         context: &mut RequestContext,
     ) -> Option<Question> {
+        let (opcode, queued) = (request.opcode, self.outbox.len());
+        let question = self.run_stages(request, context);
+        self.tell_lateness(opcode, queued, context.former_view);
+        question
+    }
+
+    fn run_stages(&mut self, request: &mut Request<'_>, context: &mut RequestContext) -> Option<Question> {
         let mut lock = match directory_lock(request) {
             Ok(lock) => lock,
             Err(errno) => {

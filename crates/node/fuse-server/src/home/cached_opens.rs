@@ -1,22 +1,32 @@
 //! Tells home which files guests have opened from the cache while invalidations were held up.
 //!
 //! An outage is noticed only after seconds, so the latest open of each file is always recorded. The records go home when an
-//! invalidation arrives late. They also precede a guest's exit while home is silent, so that its own job gets the warning.
+//! invalidation arrives late. They also precede a guest's exit while home is silent, so that home acts before that job ends.
 
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::Opcode;
+use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode};
+use afield_file_client::FormerView;
 use afield_file_client::request::Request;
-use afield_fuse_device::tables::HashMap;
+use afield_fuse_device::tables::{HashMap, HashSet};
 use afield_link::carrier::Status;
-use afield_link::invalidation::Stamp;
+use afield_link::invalidation::{Change, Stamp};
 use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens, LATE_MS};
+use afield_linux::Pid;
 use afield_sync::{Mutex, rank};
 
+use super::old_versions::{OldVersions, reads};
+use super::readers::Readers;
 use crate::FuseServer;
 
 /// How long an open is remembered, not counting outages. An invalidation can wait behind file data on a fading link.
 const RETAINED_TIME: Duration = Duration::from_secs(60);
+
+/// The delay of an invalidation, besides a round trip, from which the link counts as stalled.
+const STALL_MIN: Duration = Duration::from_millis(50);
+
+/// How long before such a stall a guest's read still matters. An earlier one races with the change natively too.
+const RECENT_TIME: Duration = Duration::from_secs(10);
 
 /// The silence from which an exit may be one during an outage.
 const SILENCE_MIN: Duration = Duration::from_millis(200);
@@ -33,18 +43,25 @@ pub(super) struct Recorder {
     /// Held from taking a report until the link has it.
     order: Mutex<(), rank::CachedOpensOrder>,
     state: Mutex<State, rank::FuseTable>,
+    old_versions: OldVersions,
+    readers: Readers,
+}
+
+/// A file's latest opens for reading.
+#[derive(Debug)]
+struct Opens {
+    any: Instant,
+    /// The latest that was answered without home, unless it has been reported.
+    cached: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The time of each inode's latest open.
-    opens: HashMap<u64, Instant>,
+    opens: HashMap<u64, Opens>,
     /// That of the last [`Stamp`].
     position: u64,
     /// The last contact that no outage has closely preceded.
     contact: Option<Instant>,
-    /// When the opens were last reported for an exit.
-    reported: Option<Instant>,
     unsent: Option<CachedOpens>,
 }
 
@@ -63,10 +80,12 @@ impl State {
             ..CachedOpens::default()
         });
         report.was_away |= was_away;
-        for (inode, time) in self.opens.iter().filter(|(_, time)| Some(**time) >= since) {
-            report
-                .files
-                .push((*inode, latest_ms.saturating_sub((now - *time).as_millis() as u64)));
+        for (inode, opens) in &mut self.opens {
+            // Home knows every change before the open by the time it gets this.
+            if let Some(time) = opens.cached.take_if(|time| Some(*time) >= since) {
+                let opened_ms = latest_ms.saturating_sub((now - time).as_millis() as u64);
+                report.files.push((*inode, opened_ms));
+            }
         }
 
         // A full link must not make the report grow.
@@ -76,13 +95,65 @@ impl State {
 }
 
 impl Recorder {
-    /// Records a request that has been answered without home.
-    pub(super) fn note(&self, request: &Request<'_>) {
-        if request.opcode == Opcode::Open {
-            let now = Instant::now();
-            self.state.lock().opens.insert(request.header.inode, now);
+    /// Records a request, which the node has answered if it `is_cached`.
+    pub(super) fn note(&self, request: &Request<'_>, is_cached: bool) {
+        if request.opcode == Opcode::Open && request.record().is_ok_and(reads) {
+            let (any, mut state) = (Instant::now(), self.state.lock());
+            let opens = state
+                .opens
+                .entry(request.header.inode)
+                .or_insert(Opens { any, cached: None });
+            (opens.any, opens.cached) = (any, is_cached.then_some(any).or(opens.cached));
         }
     }
+}
+
+fn is_execution(request: &Request<'_>) -> bool {
+    request.opcode == Opcode::Open
+        && request
+            .record()
+            .is_ok_and(|flags: u32| flags & OPEN_FOR_EXECUTION != 0)
+}
+
+/// Returns whether a request must be [examined](examine) although the node can answer it.
+pub(super) fn needs_examination(server: &FuseServer, request: &Request<'_>) -> bool {
+    let Recorder {
+        old_versions,
+        readers,
+        ..
+    } = &server.home.cached_opens;
+    readers.has_any() && is_execution(request)
+        || request.opcode == Opcode::Open && old_versions.may_concern(server, request.header.inode)
+}
+
+/// Call before the client gets a request by a thread of a job. Returns the view that the request must have, unless that is the present one.
+pub(super) fn examine(server: &FuseServer, request: &Request<'_>, caller: (Pid, Pid)) -> Option<FormerView> {
+    let recorder = &server.home.cached_opens;
+    // The new program may be the next build.
+    if recorder.readers.has_any() && is_execution(request) && report_ended_readers(server) {
+        server.tree.client().reopen_at_home(request.header.inode);
+    }
+    recorder.old_versions.examine(server, request, caller)
+}
+
+/// Returns whether there were any.
+fn report_ended_readers(server: &FuseServer) -> bool {
+    let recorder = &server.home.cached_opens;
+    let has_ended = recorder.readers.take_ended();
+    if has_ended {
+        let mut state = recorder.state.lock();
+        let position = state.position;
+        state
+            .unsent
+            .get_or_insert(CachedOpens {
+                position,
+                ..CachedOpens::default()
+            })
+            .has_reader_ended = true;
+        drop(state);
+        send(server);
+    }
+    has_ended
 }
 
 fn was_away(server: &FuseServer) -> bool {
@@ -90,20 +161,37 @@ fn was_away(server: &FuseServer) -> bool {
     start.is_some_and(|start| server.context.spool.time_in_contact(start) < CATCH_UP_TIME)
 }
 
-/// Call before the changes with this `stamp` are applied.
-pub fn note_changes(server: &FuseServer, stamp: Stamp) {
+/// Call before the `changes` with this `stamp` are applied.
+pub fn note_changes(server: &FuseServer, stamp: Stamp, changes: &[Change<'_>]) {
     let Some(link) = server.context.writer.status() else {
         return;
     };
-    let (home, was_away) = (&server.home, was_away(server));
+    let (recorder, was_away) = (&server.home.cached_opens, was_away(server));
+    let delay_ms = link.peer_wall_ms.unwrap_or(0).saturating_sub(stamp.time_ms);
+    let (delay, is_late) = (Duration::from_millis(delay_ms), was_away || delay_ms >= LATE_MS);
+    let is_delayed = is_late || delay >= STALL_MIN + link.round_trip.unwrap_or_default().1;
 
-    let mut state = home.cached_opens.state.lock();
-    if was_away || link.peer_wall_ms >= Some(stamp.time_ms.saturating_add(LATE_MS)) {
-        state.report(None, &link, was_away);
-        state.opens.clear();
-        home.sender.wake();
+    let mut state = recorder.state.lock();
+    if !is_delayed {
+        state.position = stamp.position;
+        return;
     }
+
+    let start = Instant::now().checked_sub(delay + STALL_MIN).filter(|_| !is_late);
+    state.report(start, &link, was_away);
     state.position = stamp.position;
+    let earliest = start.and_then(|start| start.checked_sub(RECENT_TIME));
+    let recent = state
+        .opens
+        .iter()
+        .filter(|(_, opens)| Some(opens.any) >= earliest);
+    let read = HashSet::from_iter(recent.map(|(inode, _)| *inode));
+    drop(state);
+
+    if recorder.old_versions.suspect(server, changes, (&read, is_late)) {
+        recorder.readers.follow();
+    }
+    server.home.sender.wake();
 }
 
 /// Call before a guest's exit is reported.
@@ -114,10 +202,13 @@ pub fn note_exit(server: &FuseServer) {
     let was_away = was_away(server);
 
     if was_away || link.silent >= SILENCE_MIN {
-        let (mut state, now) = (server.home.cached_opens.state.lock(), Instant::now());
-        let contact = now.checked_sub(link.silent).filter(|_| !was_away);
-        let since = state.reported.replace(now).max(contact);
-        state.report(since, &link, was_away);
+        let contact = Instant::now().checked_sub(link.silent).filter(|_| !was_away);
+        server
+            .home
+            .cached_opens
+            .state
+            .lock()
+            .report(contact, &link, was_away);
     }
     send(server);
 }
@@ -130,7 +221,13 @@ pub fn send(server: &FuseServer) {
         return;
     };
 
-    for files in report.files.chunks(CACHED_OPENS_MAX).map(<[_]>::to_vec) {
+    let empty = (report.has_reader_ended && report.files.is_empty()).then(Vec::new);
+    for files in report
+        .files
+        .chunks(CACHED_OPENS_MAX)
+        .map(<[_]>::to_vec)
+        .chain(empty)
+    {
         if let Err(error) = server
             .context
             .home
@@ -141,17 +238,26 @@ pub fn send(server: &FuseServer) {
     }
 }
 
-/// Forgets old opens. Call once per second.
+/// Forgets old opens, and reports ended readers. Call once per second.
 pub(super) fn tick(server: &FuseServer) {
     if was_away(server) {
         return;
     }
+    let recorder = &server.home.cached_opens;
+    recorder.old_versions.tick(server);
+    if recorder.readers.has_any()
+        && !report_ended_readers(server)
+        && server.context.guests.lock().pids().is_empty()
+    {
+        recorder.readers.clear();
+    }
+
     let (link, now) = (server.context.writer.status(), Instant::now());
     let oldest = now
         .checked_sub(RETAINED_TIME)
         .filter(|oldest| server.context.spool.time_in_contact(*oldest) >= RETAINED_TIME);
 
-    let mut state = server.home.cached_opens.state.lock();
+    let mut state = recorder.state.lock();
     state.contact = link.and_then(|link| now.checked_sub(link.silent));
-    state.opens.retain(|_, time| Some(*time) >= oldest);
+    state.opens.retain(|_, opens| Some(opens.any) >= oldest);
 }

@@ -96,6 +96,7 @@ pub fn serve(
         matches!(event, Event::Reply { bytes, treatment: Treatment::Plain } if unique_of(bytes) == unique)
     });
 
+    server.home.cached_opens.note(request, reply.is_some());
     match has_requests {
         true => flush(server),
         // The reply may show a change whose request another thread is still passing to the link.
@@ -109,7 +110,6 @@ pub fn serve(
     match reply {
         Some(_) if has_failed => Ok(Outcome::Reply(error_reply(unique, Errno::EIO))),
         Some(Event::Reply { bytes, .. }) => {
-            server.home.cached_opens.note(request);
             Ok(correct_owners(server, bytes, Treatment::Plain).map_or(Outcome::Later, Outcome::Reply))
         }
         _ => question.map_or(Ok(Outcome::Later), Err),
@@ -134,12 +134,15 @@ pub fn answer_locally<'a>(
     request: &Request<'_>,
     ticket: Ticket<'a>,
 ) -> Option<Ticket<'a>> {
+    if super::cached_opens::needs_examination(server, request) {
+        return Some(ticket);
+    }
     let reply = server.tree.cached().handle_local(request);
 
     // The guest that the reply wakes may take this thread's CPU.
     let ticket = reply.is_none().then_some(ticket);
     if let Some(reply) = reply {
-        server.home.cached_opens.note(request);
+        server.home.cached_opens.note(request, true);
         server.reply(&reply.encode(request.header.unique));
     }
     ticket

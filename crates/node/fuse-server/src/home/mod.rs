@@ -10,6 +10,8 @@ mod cgroup;
 mod contained;
 mod driving;
 mod forgets;
+mod old_versions;
+mod readers;
 mod renames;
 mod replies;
 pub mod retained;
@@ -230,6 +232,9 @@ impl Home {
         };
         if let Some(outcome) = self.present(server, &mut request, tid, &mut context)? {
             return Ok(outcome);
+        }
+        if let Some((tid, caller)) = tid.zip(caller) {
+            context.former_view = cached_opens::examine(server, &request, (tid, caller.job));
         }
         self.retained.describe(&request, &mut context);
         self.owner_requests.note(server, &request, tid);

@@ -139,6 +139,9 @@ impl Deaths {
         self.drains().reassign_files(&deputy);
         // The deputy may have been killed just now.
         self.drains().exited(&self.link, self.export.files(), pid, status);
+        if pid == deputy.job {
+            self.outages.renew_after(pid);
+        }
         let may_have_hint = pid == deputy.job && self.finish_advice(&deputy);
         if deputy.copies().is_some() {
             return self.dismiss_after_copies(&deputy, status);

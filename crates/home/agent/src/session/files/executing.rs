@@ -33,7 +33,8 @@ impl FileRequests {
         );
 
         note_lock_request(self.guests.pending(), &frame)?;
-        if !self.export.files().is_in_order(&frame.payload) {
+        let files = self.export.files();
+        if !files.is_in_order(&frame.payload) && !files.collides(&frame.payload) {
             self.writes.spool().begin(&frame.payload);
             return Ok(Some(frame));
         }

@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_link::outage::uptime;
+use afield_sync::Mutex;
 use afield_undelivered::snapshots::{NodeNames, Snapshots};
 use afield_undelivered::stale_reads::StaleReads;
 
@@ -38,6 +39,7 @@ pub(crate) struct Outages {
     fetcher: Fetcher,
     survival: Survival,
     records: OnceLock<Records>,
+    stale: Mutex<stale_reads::Pending>,
     link: Arc<NodeLink>,
     export: Arc<Export>,
     guests: Arc<Guests>,
@@ -66,6 +68,7 @@ impl Outages {
             fetcher: Fetcher::default(),
             survival: Survival::default(),
             records: OnceLock::new(),
+            stale: Mutex::default(),
             link: Arc::clone(link),
             export: Arc::clone(export),
             guests: Arc::clone(guests),
@@ -73,7 +76,7 @@ impl Outages {
         }
     }
 
-    /// Keeps the list of stale reads in `store`. Until then, none is reported.
+    /// Keeps the list of stale reads in `store`. Until then, none outlasts the session.
     pub fn record_stale_reads_in(&self, store: &Path) {
         let snapshots = Snapshots::new(store);
         self.records.get_or_init(|| Records {

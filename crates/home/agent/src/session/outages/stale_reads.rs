@@ -1,77 +1,159 @@
-//! Warns of files that guests have opened from the cache after a change that an outage had held up.
+//! Makes the next build notice the edits that guests have missed, because they have opened a file from the cache while the link held its change up.
 //!
-//! There is no warning if the change was delayed by less than a second, nor for a file that was already open or has
-//! been removed, a symbolic link or a directory listing. Renaming a directory above the file ends the warning.
+//! Such files are [renewed](stale_sources) at once, again whenever a process ends that may have used them, and when a job ends. They stay
+//! in the lasting list until the session has no job left, so that a later job does that if the session is lost.
+//!
+//! A stall of under a second counts only for tracked files. Nothing is done for a file that was already open or has been removed, a symbolic link
+//! or a directory listing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use afield_coordination::events::Kind;
-use afield_file_service::files::stale_reads::find;
+use afield_file_service::files::stale_reads::{edited_since, find, is_result};
 use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens};
 use afield_linux::Pid;
 use afield_proto::messages::ToSupervisor;
-use afield_undelivered::stale_reads::warning;
 
-use super::{Outages, Records};
+use super::Outages;
+use crate::files::stale_sources::{self, RenewalError, is_editable, is_tracked, notice};
 use crate::session::error::SessionError;
 
+/// The files whose old versions the running jobs may have read.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Pending {
+    files: BTreeSet<PathBuf>,
+    /// The position of the first such change in the log of invalidations.
+    position: u64,
+    /// Those that were renewed last, including the later edits.
+    renewed: BTreeSet<PathBuf>,
+}
+
 impl Outages {
-    /// Warns of the stale ones among `opens`.
+    /// Renews the stale ones among `opens`.
     pub(crate) fn check_stale_reads(&self, opens: &CachedOpens) -> Result<(), SessionError> {
         if opens.files.len() > CACHED_OPENS_MAX {
             return Err(SessionError::Violation(
                 "too many cached opens reported".to_owned(),
             ));
         }
-        let files = BTreeSet::from_iter(find(self.export.files(), opens));
-        self.warn_of(&files).map(drop)
+        let mut stale = find(self.export.files(), opens);
+        stale.retain(|(file, is_late)| is_editable(file) && (*is_late || is_tracked(file)));
+        if stale.is_empty() && !opens.has_reader_ended {
+            return Ok(());
+        }
+
+        let mut pending = self.stale.lock();
+        if pending.files.is_empty() {
+            pending.position = opens.position;
+        }
+        let new = stale
+            .into_iter()
+            .filter(|(file, _)| pending.files.insert(file.clone()));
+        let late = BTreeSet::from_iter(new.filter_map(|(file, is_late)| is_late.then_some(file)));
+        drop(pending);
+
+        if let Some(text) = notice(&late) {
+            self.tell_jobs(&text)?;
+        }
+        self.renew(true);
+        if self.guests.deputies().count() == 0 {
+            // A guest that was abandoned may still be writing, so the next job repeats this.
+            *self.stale.lock() = Pending::default();
+        }
+        Ok(())
     }
 
-    /// Records stale reads, and warns the session's jobs. Returns whether later jobs can repeat the warning.
-    pub(super) fn warn_of(&self, files: &BTreeSet<PathBuf>) -> Result<bool, SessionError> {
-        let (Some(mut text), Some(Records { list, .. })) = (warning(files), self.records.get()) else {
-            return Ok(true);
+    /// Call when the first process of `job` has exited, before anything can learn of that.
+    pub(crate) fn renew_after(&self, job: Pid) {
+        if self.stale.lock().files.is_empty() {
+            return;
+        }
+
+        let is_last = (self.guests.all_deputies().iter()).all(|it| it.pid == job || it.phase().is_ending());
+        self.renew(!is_last);
+        if is_last {
+            *self.stale.lock() = Pending::default();
+        }
+    }
+
+    /// Renews the pending files, and keeps them in the lasting list if they will `need_more`.
+    fn renew(&self, need_more: bool) {
+        let (pending, files) = (self.stale.lock().clone(), self.export.files());
+        let Some(session) = files.cache.coherence().filter(|_| !pending.files.is_empty()) else {
+            return;
         };
 
-        let has_new = files.iter().try_fold(false, |has_new, file| {
-            list.add(file).map(|is_new| has_new || is_new)
-        });
-        if let Err(error) = &has_new {
-            text += &format!(
-                "; later jobs cannot repeat it: {}: {error}",
-                list.path().display()
-            );
+        let edited = edited_since(files, pending.position);
+        let renew = || stale_sources::renew(&pending.files, edited, |file| is_result(files, file));
+        let result = match session.change_for_nobody(renew) {
+            Ok(renewed) if need_more => {
+                self.stale.lock().renewed.clone_from(&renewed);
+                self.record(&renewed)
+            }
+            Ok(_) => Ok(()),
+            Err(error) => self.record(&pending.files).and(Err(error)),
+        };
+        if let Err(error) = result {
+            self.fail_jobs(&error);
         }
-        self.warn_jobs(&text, !matches!(has_new, Ok(false)))?;
-        Ok(has_new.is_ok())
     }
 
-    /// Warns all jobs of the session, since they may use each other's results.
-    pub(super) fn warn_jobs(&self, text: &str, is_new: bool) -> Result<(), SessionError> {
-        let text = text.to_owned();
-        if is_new {
-            self.reports.journal().record(Kind::Link, Pid::NONE, text.clone());
+    /// Adds `files` to the lasting list.
+    pub(super) fn record(&self, files: &BTreeSet<PathBuf>) -> Result<(), RenewalError> {
+        let Some(list) = self.records.get().map(|records| &records.list) else {
+            return Ok(());
+        };
+        let mut editable = files.iter().filter(|file| is_editable(file));
+        editable
+            .try_for_each(|file| list.add(file))
+            .map_err(RenewalError::at(list.path()))
+    }
+
+    /// Renews the files in the lasting list, and tells the session's jobs.
+    pub(super) fn renew_recorded(&self) -> Result<(), SessionError> {
+        let Some(records) = self.records.get() else {
+            return Ok(());
+        };
+
+        let running = self.stale.lock().renewed.clone();
+        match stale_sources::renew_recorded_except(&records.list, &running) {
+            Ok(text) => text.map_or(Ok(()), |text| self.tell_jobs(&text)),
+            Err(error) => {
+                self.fail_jobs(&error);
+                Ok(())
+            }
         }
+    }
+
+    /// Gives the session's jobs the status 125, since any of them may use a stale result.
+    pub(super) fn fail_jobs(&self, error: &RenewalError) {
+        self.reports
+            .journal()
+            .record(Kind::Link, Pid::NONE, error.to_string());
+        for deputy in self.guests.all_deputies() {
+            deputy.job_record.cut_short.get_or_init(|| error.to_string());
+        }
+    }
+
+    /// Tells all jobs of the session, since they may use each other's results.
+    fn tell_jobs(&self, text: &str) -> Result<(), SessionError> {
+        self.reports
+            .journal()
+            .record(Kind::Link, Pid::NONE, text.to_owned());
 
         let mut supervisors = BTreeSet::new();
         for deputy in self.guests.all_deputies() {
             match &deputy.job_record.supervisor {
                 // A program's standard error may go to its parent.
-                Some(supervisor) if is_new && supervisors.insert(Arc::as_ptr(supervisor)) => {
-                    supervisor.send(&ToSupervisor::Notice(text.clone()));
+                Some(supervisor) if supervisors.insert(Arc::as_ptr(supervisor)) => {
+                    supervisor.send(&ToSupervisor::Notice(text.to_owned()));
                 }
                 Some(_) => {}
-                None => self.guests.notices().notice_once(deputy.pid, text.clone())?,
+                None => self.guests.notices().notice_once(deputy.pid, text.to_owned())?,
             }
         }
         Ok(())
-    }
-
-    /// Repeats the warning for a new job. Call once it is registered, so that it misses no report that is just arriving.
-    pub(crate) fn remind_of_stale_reads(&self, job: Pid) -> Result<(), SessionError> {
-        let text = self.records.get().and_then(|records| records.list.reminder());
-        text.map_or(Ok(()), |text| self.guests.notices().notice_once(job, text))
     }
 }

@@ -1,4 +1,4 @@
-//! Preserves the warning about [stale reads](super::stale_reads) if the session ends before the node can report them.
+//! Finds the files that guests may have [read too early](super::stale_reads), if the session ends before the node can report them.
 //!
 //! Guests that can write to the node's disk leave results without home. While there are any, the session keeps a
 //! [snapshot](afield_undelivered::snapshots) of the files that the node caches. It does not wait for an outage, because home can
@@ -18,13 +18,13 @@ use afield_file_service::files::stale_reads::{CachedFiles, changed_since};
 use afield_home_sys::thread::spawn;
 use afield_link::carrier::Status;
 use afield_pause_points::PausePoint;
-use afield_proto::text::strip_os_error_codes;
 use afield_sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use afield_undelivered::now_ms;
 use afield_undelivered::snapshots::{Snapshot, Snapshots};
 
 use super::Outages;
 use super::reachability::{SILENCE_MAX, is_without_contact};
+use crate::files::stale_sources::RenewalError;
 use crate::session::error::SessionError;
 use crate::session::parts::WeakPart;
 
@@ -113,7 +113,7 @@ impl UnreportedReads {
             }
         } else if self.outage.take_if(Outage::is_reported).is_some() {
             // A job that has waited for the link may be about to use another session's results.
-            outages.warn_of_unreported_reads()?;
+            outages.settle_unreported_reads()?;
         } else if let Some(outage) = self.outage.as_mut().filter(|it| it.answer.is_none())
             && link.down.is_none()
         {
@@ -212,7 +212,7 @@ impl Writer {
                     continue;
                 }
                 Wanted::Final { contact_ms } => {
-                    // The update can take long. A job that starts meanwhile gets its warning from the previous snapshot.
+                    // The update can take long. A job that starts meanwhile uses the previous snapshot.
                     lock = None;
                     self.save_final(contact_ms);
                 }
@@ -251,8 +251,7 @@ impl Writer {
         if let Err(error) = self.snapshots.save(&self.path, &snapshot)
             && let Some(outages) = self.outages.upgrade()
         {
-            let warned = outages.warn_jobs(&cannot_tell(&self.snapshots, &error), true);
-            outages.guests.end_on_error(warned);
+            outages.fail_jobs(&RenewalError::at(&self.path)(error));
         }
     }
 
@@ -290,41 +289,32 @@ impl Outages {
         answer
     }
 
-    /// Warns of the files that jobs of the node's other sessions may have read during an outage, and discards those snapshots.
-    pub(crate) fn warn_of_unreported_reads(&self) -> Result<(), SessionError> {
+    /// Renews the files that jobs of lost sessions may have read during an outage. Call once a new job is registered, and before it starts.
+    pub(crate) fn settle_unreported_reads(&self) -> Result<(), SessionError> {
+        if let Err(error) = self.record_snapshots() {
+            self.fail_jobs(&error);
+        }
+        self.renew_recorded()
+    }
+
+    /// Moves the changed files of the node's other sessions from their snapshots to the lasting list.
+    fn record_snapshots(&self) -> Result<(), RenewalError> {
         let (Some(records), Some(link)) = (self.records.get(), self.link.writer().status()) else {
             return Ok(());
         };
         let snapshots = &records.snapshots;
         let paths = match snapshots.outdated(self.node_names(), link.silent) {
-            Ok(paths) => paths,
             // No agent can have stored any there either.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
-            Err(error) => return self.warn_jobs(&cannot_tell(snapshots, &error), false),
+            paths => paths.map_err(RenewalError::at(snapshots.path()))?,
         };
 
         for path in paths.iter().filter(|path| **path != records.own_snapshot) {
-            let is_settled = match snapshots.changed(path) {
-                Ok(Some(files)) => self.warn_of(&files)?,
-                Ok(None) => false,
-                Err(error) => {
-                    self.warn_jobs(&cannot_tell(snapshots, &error), true)?;
-                    error.kind() == io::ErrorKind::InvalidData
-                }
-            };
-            if is_settled && let Err(error) = snapshots.discard(path) {
-                tracing::warn!("{}: {error}", path.display());
+            if let Some(files) = snapshots.changed(path).map_err(RenewalError::at(path))? {
+                self.record(&files)?;
+                snapshots.discard(path).map_err(RenewalError::at(path))?;
             }
         }
         Ok(())
     }
-}
-
-fn cannot_tell(snapshots: &Snapshots, error: &io::Error) -> String {
-    format!(
-        "afield cannot tell whether a job has read the old contents of a file that changed during an outage ({}: {}). \
-         After an outage, `touch` the files that you have edited, and build again",
-        snapshots.path().display(),
-        strip_os_error_codes(&error.to_string())
-    )
 }

@@ -48,7 +48,7 @@ impl InodeIdentity {
         Self { link, ..self }
     }
 
-    pub(super) fn matches(self, stat: &Statx) -> bool {
+    pub fn matches(self, stat: &Statx) -> bool {
         Self { link: 0, ..self } == Self::of(stat)
     }
 }

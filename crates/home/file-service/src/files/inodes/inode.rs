@@ -15,6 +15,7 @@ use crate::chain::{self, File, NameMap};
 use crate::coherence::{KernelFile, Mark, WatchError};
 use crate::files::lost_names::OtherNames;
 use crate::files::open::{ExecutedVersion, OpenFile};
+use crate::files::own_changes::OwnChanges;
 
 /// An `O_PATH` descriptor that home's file server holds for an inode. Until dropped, it counts against the
 /// limit on cached descriptors.
@@ -108,6 +109,7 @@ pub struct Inode {
     pub(super) touched: AtomicU64,
     watch: Mutex<Watch>,
     pub program: ExecutedVersion,
+    pub own_changes: OwnChanges,
     /// The most recent read-only open of this inode.
     pub(super) reader: Mutex<Weak<OpenFile>>,
     /// The open file with which a guest has created this inode.
@@ -157,6 +159,7 @@ impl Inode {
             touched: AtomicU64::new(0),
             watch: Mutex::default(),
             program: ExecutedVersion::default(),
+            own_changes: OwnChanges::default(),
             reader: Mutex::default(),
             creator: Mutex::default(),
             is_retainable: AtomicBool::new(false),
@@ -198,6 +201,7 @@ impl Inode {
     }
 
     pub fn set_creator(&self, creator: &Arc<OpenFile>) {
+        self.own_changes.note();
         *self.creator.lock() = Arc::downgrade(creator);
     }
 

@@ -1,11 +1,13 @@
 //! Executes the opens that a node has already reported as successful.
 //!
-//! The failure of a deferred one ends its job, so home resolves two races with other processes as the kernel could have:
+//! The failure of a deferred one ends its job, so home resolves these races with other processes as the kernel could have:
 //!
 //! * A process is in the `execve` of a script, which cannot be written until its interpreter is loaded. The open comes after that.
 //! * A process has deleted the file. The open comes before that, and the job writes to a file without a name. If home has no descriptor
 //!   of the former file, an empty one takes its place, with another inode number and mode. That is right only for an open that truncates,
 //!   and only if the kernel has reported the deletion: a file that was renamed must get the job's data.
+//!
+//! An open for appending also finds a log that a process has rotated within its directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,8 +54,32 @@ impl OpenFiles {
                 self.replace_deleted(header.pid, inode)?;
                 open()
             }
+            Err(Errno::STALE) if record.flags & libc::O_APPEND as u32 != 0 => {
+                self.find_rotated(inode)?;
+                open()
+            }
             result => result,
         }
+    }
+
+    /// Records the name that `inode` now has in its former directory.
+    fn find_rotated(&self, inode: &Inode) -> Result<()> {
+        let (layers, parent) = (self.tree.layers(), inode.parent().ok_or(Errno::STALE)?);
+        let directory = self.tree.descriptor(parent)?;
+        let is_log = |name| {
+            layers
+                .stat_entry(&directory.entry(name))
+                .is_ok_and(|it| inode.identity.matches(&it))
+        };
+
+        let entries = layers.entries(&directory.file)?;
+        let log = entries
+            .iter()
+            .find(|entry| !self.tree.is_mount_point(entry.name.to_bytes()) && is_log(&entry.name));
+        self.tree
+            .inodes
+            .set_location(inode, Some((parent, &log.ok_or(Errno::STALE)?.name)));
+        Ok(())
     }
 
     /// Opens a file, and blocks only for another node's lease.

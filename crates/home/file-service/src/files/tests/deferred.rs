@@ -81,6 +81,18 @@ fn the_data_for_a_renamed_file_is_not_discarded() {
 }
 
 #[test]
+fn a_rotated_log_gets_its_line() {
+    let client = caching_client();
+    let inode = older_file(&client, "output");
+    fs::rename(client.path("output"), client.path("output.1")).unwrap();
+    fs::write(client.path("output"), "").unwrap();
+
+    let handle = open_deferred(&client, inode, APPEND).unwrap();
+    assert_eq!(client.write(inode, handle, 0, b" line", APPEND), Ok(5));
+    assert_eq!(fs::read(client.path("output.1")).unwrap(), b"old line");
+}
+
+#[test]
 fn a_script_is_opened_although_a_process_keeps_executing_it() {
     let client = Client::new();
     test_support::write(&client.path("script"), "#!/bin/sh\nprintf .\n");

@@ -11,6 +11,7 @@ mod exhaustion;
 mod full_disk;
 mod hostile;
 mod inode_table;
+mod late_changes;
 mod locks;
 mod long_names;
 mod names;

@@ -1,0 +1,109 @@
+//! Tests of requests that arrive after another process's change which their node has not seen.
+
+use std::fs;
+
+use afield_abi::fuse::{Opcode, OpenRequest, ROOT_INODE, ReplyHeader, WriteRequest};
+use afield_link::deferred::Delegation;
+use afield_linux::Errno;
+use zerocopy::IntoBytes;
+
+use super::coherence::caching_client;
+use super::{Client, encode, record, z};
+use crate::test_support;
+
+/// Returns a client that knows the file `main`, and its inode. Its next requests were made long ago.
+fn late_client() -> (Client, u64) {
+    let client = caching_client();
+    test_support::write(&client.path("main"), "old");
+    let inode = client.inode("main");
+    give_back(&client, Delegation::Clock(0));
+    (client, inode)
+}
+
+fn give_back(client: &Client, delegation: Delegation) {
+    let (_, reply) = client.send(Opcode::NotifyReply, 0, &[delegation.to_wire().as_bytes()]);
+    reply.unwrap();
+}
+
+/// Serves a request as the agent does. Returns its result, and whether its job must end.
+fn serve(client: &Client, opcode: Opcode, inode: u64, parts: &[&[u8]]) -> (Errno, bool) {
+    let (request, mut reply) = (
+        encode(opcode as u32, inode, (client.uid, client.gid), parts),
+        Vec::new(),
+    );
+    let is_refused = client.service.collides(&request);
+    client.service.handle(&request, &mut reply);
+
+    let errno = Errno::from_raw(-record::<ReplyHeader>(&reply).error);
+    assert_eq!(is_refused, errno != Errno::SUCCESS);
+    (errno, client.service.deferral.failure(&request, &reply).is_some())
+}
+
+fn open(client: &Client, inode: u64, flags: i32) -> (Errno, bool) {
+    let (flags, open_flags) = (flags as u32, 0);
+    serve(
+        client,
+        Opcode::Open,
+        inode,
+        &[OpenRequest { flags, open_flags }.as_bytes()],
+    )
+}
+
+const REWRITE: i32 = libc::O_WRONLY | libc::O_TRUNC;
+const ENDS_JOB: (Errno, bool) = (Errno::EBUSY, true);
+const SUCCEEDS: (Errno, bool) = (Errno::SUCCESS, false);
+
+#[test]
+fn only_the_view_of_a_request_decides() {
+    let (client, inode) = late_client();
+    test_support::write(&client.path("main"), "saved");
+    assert_eq!(open(&client, inode, REWRITE), ENDS_JOB);
+    assert_eq!(
+        serve(&client, Opcode::Unlink, ROOT_INODE, &[&z("main")]),
+        ENDS_JOB
+    );
+    assert_eq!(open(&client, inode, libc::O_RDWR), SUCCEEDS);
+
+    give_back(&client, Delegation::View(u64::MAX));
+    give_back(&client, Delegation::View(0));
+    assert_eq!(open(&client, inode, REWRITE), ENDS_JOB);
+    assert_eq!(fs::read(client.path("main")).unwrap(), b"saved");
+
+    give_back(&client, Delegation::View(u64::MAX));
+    assert_eq!(open(&client, inode, REWRITE), SUCCEEDS);
+}
+
+#[test]
+fn a_write_may_only_extend_the_file() {
+    let (client, inode) = late_client();
+    let handle = client.open(inode, libc::O_WRONLY).unwrap().handle;
+    test_support::write(&client.path("main"), "saved");
+
+    for (offset, flags, expected) in [(4, 0, ENDS_JOB), (5, 0, SUCCEEDS), (0, libc::O_APPEND, SUCCEEDS)] {
+        let write = WriteRequest {
+            handle,
+            offset,
+            size: 1,
+            flags: flags as u32,
+            ..WriteRequest::default()
+        };
+        assert_eq!(
+            serve(&client, Opcode::Write, inode, &[write.as_bytes(), b"!"]),
+            expected
+        );
+    }
+    assert_eq!(fs::read(client.path("main")).unwrap(), b"saved!!");
+}
+
+#[test]
+fn an_open_of_a_moved_file_is_repeated_by_name() {
+    let (client, inode) = late_client();
+    fs::rename(client.path("main"), client.path("kept")).unwrap();
+    for flags in [libc::O_RDONLY, libc::O_WRONLY | libc::O_APPEND, REWRITE] {
+        assert_eq!(open(&client, inode, flags), (Errno::ESTALE, false));
+    }
+
+    test_support::write(&client.path("main"), "saved");
+    assert_eq!(open(&client, inode, REWRITE), ENDS_JOB);
+    assert_eq!(fs::read(client.path("kept")).unwrap(), b"old");
+}
