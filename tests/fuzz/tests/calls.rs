@@ -35,6 +35,7 @@ fn spawn() -> Spawn {
         ipc_owner: false,
         childless: true,
         clocks_ns: [0; 2],
+        clock_use: Default::default(),
         cpus: Vec::new(),
         is_spread: false,
         containment: None,

@@ -41,6 +41,8 @@ pub struct Plan {
     pub project: Option<PathBuf>,
     /// Whether a project's file is only missing, and not turned off or left out.
     pub may_get_project: bool,
+    /// The volumes that only the project's file asks for.
+    pub project_volumes: Vec<PathBuf>,
     pub copies: Vec<Selection>,
     /// The canonical paths of the directories that the job holds.
     pub own: Vec<PathBuf>,
@@ -153,6 +155,7 @@ pub fn plan(
             && temporary::is_kept(facts, added.root.as_deref(), &view),
         project: added.root,
         may_get_project: facts.seeks_project && facts.project.is_none(),
+        project_volumes: added.volumes,
         copies: added.copies,
         settings,
         layers,

@@ -5,10 +5,12 @@ use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
+use afield_link::wall_clock::Skew;
 use afield_proto::messages::Holdings;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::print_notice;
 use afield_supervisor::Spread;
+use afield_text::{shell_word, shown_path};
 use afield_undelivered::stale_reads::StaleReads;
 use afield_view::View;
 use afield_view::notice_history::NoticeHistory;
@@ -20,7 +22,7 @@ use super::{devices, gradle, nested, periodic, preflight, remedies, retry, summa
 use crate::config::{Settings, Source, Target};
 use crate::contact::choice::resolve_any;
 use crate::failure::Failure;
-use crate::project::git;
+use crate::project::{git, proposal};
 use crate::sys::process::set_variable;
 
 /// Tells a contained job the name of its node.
@@ -153,6 +155,7 @@ fn job(
             store: settings.store().into(),
         }),
         copies: plan.copies.clone(),
+        needs_clock: !plan.project_volumes.is_empty(),
         wants_advice: !plan.reports.quiet && io::stderr().is_terminal(),
         rerun: (plan.retries > 0 || has_checkpoints).then(|| Policy {
             automatic: has_checkpoints,
@@ -186,6 +189,10 @@ fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
                 retry::run_again(&job, &candidates, settings, lost.why);
                 return Err(natively(&job.command));
             }
+            AlternativeStart::ClockAhead(why) => {
+                refuse_builds(plan, &why)?;
+                job.needs_clock = false;
+            }
             AlternativeStart::Requeue => {
                 let assigned = devices::place(plan)?;
                 if let Target::Node(place) = assigned.target {
@@ -200,6 +207,29 @@ fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
             }
         }
     }
+}
+
+/// Fails if the project has a build directory as a volume, on a node whose clock is ahead. The search is too slow for every job.
+fn refuse_builds(plan: &Plan, why: &str) -> Result<(), Failure> {
+    let Some(root) = &plan.project else {
+        return Ok(());
+    };
+    let builds = proposal::build_directories(root, &plan.project_volumes);
+    let names = Vec::from_iter(builds.iter().map(|path| shown_path(path)));
+    let options = Vec::from_iter(
+        builds
+            .iter()
+            .map(|path| format!("--node-volume {}", shell_word(path))),
+    );
+    if builds.is_empty() {
+        return Ok(());
+    }
+    Err(failure!(
+        "{why}, so a build in {} would miss your edits: {}, or accept that with `{}`",
+        names.join(", "),
+        Skew::REMEDY,
+        options.join(" ")
+    ))
 }
 
 /// Tells a user who has saved nodes that the job uses none of them.

@@ -162,6 +162,7 @@ impl Checkpoint {
                 ipc_owner: false,
                 childless: false,
                 clocks_ns: [0; 2],
+                clock_use: Default::default(),
                 cpus: Vec::new(),
                 is_spread: false,
                 containment: None,

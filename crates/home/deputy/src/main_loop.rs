@@ -300,6 +300,10 @@ impl MainLoop {
                 process::exit(EXIT_OWN_FAILURE.into());
             }
             ToDeputy::Outage(text) => deputy.user.print_outage(&text),
+            ToDeputy::AwaitClock { time, is_coarse } => {
+                is_coarse.then(afield_link::file_clock::use_ticks_only);
+                afield_link::file_clock::wait_for(time);
+            }
             ToDeputy::KeepStderr => deputy.user.set_stderr_linger(Duration::MAX),
             ToDeputy::CloseRetained => deputy.retained.release(),
             ToDeputy::Notice(text) => deputy.user.print_notice(&deputy.workers, None, &text),
@@ -319,6 +323,7 @@ impl MainLoop {
             | ToDeputy::Refused(_)
             | ToDeputy::NeedsPrompt(_)
             | ToDeputy::DeviceBusy(_)
+            | ToDeputy::ClockAhead(_)
             | ToDeputy::ExecDirectly
             | ToDeputy::Spawned(_) => {
                 deputy

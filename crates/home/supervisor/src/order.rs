@@ -128,6 +128,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         allows_lost_workers: false,
         holdings: None,
         copies: Vec::new(),
+        needs_clock: false,
         wants_advice: false,
         remedies: None,
         rerun: Some(Policy {

@@ -1,7 +1,7 @@
 //! The node's file client: a state machine that decides what guests see of home's tree.
 //!
 //! [`Client`] takes the kernel's FUSE requests, home's frames and the time. It returns replies to the kernel, requests
-//! to home and invalidations. It does no I/O of its own, takes no lock and reads no clock. `afield_fuse_server` connects it to the FUSE
+//! to home and invalidations. It does no I/O of its own, takes no lock and reads no clock but the one that it is given. `afield_fuse_server` connects it to the FUSE
 //! devices and the link, and the simulator in `tests/simulator` to a model of the kernel.
 //!
 //! The kernel caches names, attributes, contents and listings until home invalidates them. Home sends an invalidation

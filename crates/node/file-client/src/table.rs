@@ -142,8 +142,15 @@ pub enum Purpose {
     },
 }
 
+/// Returns whether an `open` with these flags is meant to rewrite a file or to append to it.
+pub fn is_output(flags: i32) -> bool {
+    flags & libc::O_ACCMODE == libc::O_WRONLY || flags & libc::O_TRUNC != 0
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct PendingOpen {
+    /// It opens an older file as [an output](is_output).
+    pub is_output: bool,
     pub is_read_only: bool,
     pub is_exclusive: bool,
     /// The file is opened read-write, which allows shared writable mappings.
@@ -160,6 +167,7 @@ impl PendingOpen {
     pub fn new(opcode: Opcode, flags: u32, requested_at: Instant) -> Self {
         let access = flags as i32 & libc::O_ACCMODE;
         Self {
+            is_output: opcode == Opcode::Open && is_output(flags as i32),
             is_exclusive: opcode == Opcode::Create && flags & libc::O_EXCL as u32 != 0,
             is_read_only: opcode == Opcode::OpenDirectory
                 || opcode == Opcode::Open && access == libc::O_RDONLY,

@@ -52,8 +52,11 @@ pub enum Delegation {
     Readings(bool),
     /// From home: the clock from which the node chooses dates.
     Reading(ClockReading),
-    /// From the node: the date of the following [`DATED`] requests, in nanoseconds since 1970.
+    /// From the node: the date of the following [`DATED`] requests, in nanoseconds since 1970. No other change that follows gets an
+    /// earlier mtime. It lies in home's future if the node's clock is ahead.
     Date(u64),
+    /// From the node: a timer tick has passed since its last change, so the next one must get a later time even if both arrive together.
+    Pause,
 }
 
 /// A time that no file at home has been given a later one than.
@@ -61,7 +64,7 @@ pub enum Delegation {
 pub struct ClockReading {
     /// Nanoseconds since 1970.
     pub time_ns: u64,
-    /// Whether the times of files advance only once per timer tick, as before Linux 6.13.
+    /// Whether the times of files advance only once per timer tick, as on ZFS and before Linux 6.13.
     pub is_coarse: bool,
 }
 
@@ -122,6 +125,7 @@ impl Delegation {
             Self::Readings(is_on) => (16, is_on.into()),
             Self::Reading(reading) => (17 + u64::from(reading.is_coarse), reading.time_ns),
             Self::Date(time) => (19, time),
+            Self::Pause => (20, 0),
         };
         DelegationRecord { kind, number }
     }
@@ -141,6 +145,7 @@ impl Delegation {
                 is_coarse: kind == 18,
             })),
             (19, time) => Some(Self::Date(time)),
+            (20, 0) => Some(Self::Pause),
             _ => None,
         }
     }

@@ -8,6 +8,7 @@
 //! * [`contents`]: descriptions of file contents, for nodes that cache them.
 //! * [`prefetch`]: replies that home sends before the request.
 //! * [`shortcuts`]: the ways in which a node avoids round trips for files.
+//! * [`wall_clock`], [`file_clock`]: the clocks of both machines, and the times that they give to files.
 //! * [`frame`]: framing, with a sans-io decoder that bounds every length from the peer.
 //! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
 //! * [`write_ranges`]: the modified bytes of mapped pages.
@@ -45,6 +46,7 @@ pub mod control;
 pub mod copies;
 pub mod deferred;
 pub mod devices;
+pub mod file_clock;
 pub mod frame;
 pub mod identity;
 pub mod invalidation;

@@ -354,6 +354,8 @@ pub struct Spawn {
     /// Minimum values of the guest's `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, in nanoseconds, so that they do
     /// not go backwards on the node. Set by the agent. On receipt, the node converts them to time namespace offsets.
     pub clocks_ns: [i64; 2],
+    /// How the node dates the changes of this job, and of the others in its session. Set by the agent.
+    pub clock_use: crate::wall_clock::ClockUse,
     /// The process's CPU affinity at home; empty if it is unrestricted. Set by the agent.
     pub cpus: Vec<u16>,
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set

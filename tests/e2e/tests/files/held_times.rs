@@ -49,6 +49,31 @@ fn files_get_the_times_that_the_job_has_seen() {
 }
 
 #[test]
+fn the_checkout_a_volume_and_the_clock_agree() {
+    let mut arena = distant_arena();
+    let home = arena.fingerprint(arena.afield(&[]));
+    arena.admit(&format!("priority=normal,volumes=yes {home}\n"));
+    arena.write("order.py", script!("holding/order.py"));
+    arena.prepare("mkdir here; python3 -S order.py here src");
+    let script = "python3 -S order.py build src";
+    arena
+        .run(&job(&arena, "--own . --node-volume build", script))
+        .expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn every_change_gives_a_new_ctime() {
+    let mut arena = distant_arena();
+    arena.write("ctimes.py", script!("holding/ctimes.py"));
+    arena.prepare("touch shared; python3 -S ctimes.py");
+    let script = format!("{SCRATCH}; python3 -S ctimes.py");
+    arena.run(&job(&arena, "--own .", &script)).expect_exit(0);
+    expect_predictions(&arena);
+    arena.expect_clean();
+}
+
+#[test]
 fn a_changed_directory_is_listed_on_the_node() {
     let mut arena = distant_arena();
     arena.write("listings.py", script!("holding/listings.py"));

@@ -45,6 +45,22 @@ fn a_wrong_clock_is_reported() {
 }
 
 #[test]
+fn a_clock_that_is_far_ahead_stops_builds_in_volumes() {
+    check(script!("homes/clock_far_ahead.sh"));
+}
+
+#[test]
+fn a_clock_that_is_slightly_ahead_hides_no_edit() {
+    check(script!("homes/clock_ahead.sh"));
+}
+
+#[test]
+fn a_clock_that_is_slightly_behind_hides_no_edit() {
+    require(&["make"]);
+    check(script!("homes/clock_behind.sh"));
+}
+
+#[test]
 fn listing_allocates_nothing_and_outlasts_no_timeout() {
     check(script!("homes/listing.sh"));
 }

@@ -176,6 +176,17 @@ pub fn objection_to_root(root: &Path) -> Option<&'static str> {
     .find_map(|(applies, what)| applies.then_some(what))
 }
 
+/// Returns those of a project's `volumes` in which one of its tools keeps outputs.
+pub fn build_directories<'a>(root: &Path, volumes: &'a [PathBuf]) -> Vec<&'a Path> {
+    let outputs = Vec::from_iter(outputs::find(root).iter().map(|output| target_of(&output.path)));
+    let is_build = |volume: &&Path| {
+        outputs
+            .iter()
+            .any(|it| it.starts_with(volume) || volume.starts_with(it))
+    };
+    volumes.iter().map(PathBuf::as_path).filter(is_build).collect()
+}
+
 /// Returns the text of a new file.
 pub fn propose(root: &Path) -> String {
     let proposal = Proposal::new(root, &Project::default());

@@ -546,6 +546,12 @@ impl Listener {
                     return refuse(format!("--checkpoint-every cannot save this job: {why}"));
                 }
 
+                if request.needs_clock
+                    && let Some(why) = session.link.clock_obstacle()
+                {
+                    return tell(ToDeputy::ClockAhead(why));
+                }
+
                 let state = &self.connections.options.state;
                 for text in session.export.directory_notices(&request.view, state) {
                     tell(ToDeputy::Notice(text))?;

@@ -215,6 +215,7 @@ fn send_start(
     session.export.announce_mounts()?;
     let (weak, deputy) = (Arc::downgrade(session), Arc::clone(entry));
     request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
+    request.spawn.clock_use = session.link.clock_use(&request.view.resources);
     request.spawn.cpus = afield_image::affinity::restriction(pid);
     request.spawn.is_spread = entry.job_record.supervisor.is_some();
     request.spawn.deferral = session.export.deferral_scope(&entry.job_record, &request);

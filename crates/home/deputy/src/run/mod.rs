@@ -71,6 +71,8 @@ pub struct Job {
     pub holdings: Option<afield_proto::messages::Holdings>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
+    /// Whether the job must not start if the node's clock is too far ahead.
+    pub needs_clock: bool,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
     pub remedies: Option<afield_proto::messages::Remedies>,
@@ -95,6 +97,8 @@ pub enum AlternativeStart {
     Again(Lost),
     /// Put the job back in the queue. Its assigned device, such as a GPU, has been taken by another job.
     Requeue,
+    /// Start the job without [`Job::needs_clock`], or not at all. Holds the message about the node's clock.
+    ClockAhead(String),
 }
 
 /// Why a job was not started.
@@ -357,6 +361,7 @@ impl Snapshot {
             ipc_owner: self.ipc_owner,
             childless: self.childless,
             clocks_ns: [0; 2],
+            clock_use: Default::default(),
             cpus: Vec::new(),
             is_spread: false,
             containment: self.containment.clone(),
@@ -467,6 +472,7 @@ impl Attempt<'_> {
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
             copies: self.job.copies.clone(),
+            needs_clock: self.job.needs_clock,
             wants_advice: self.job.wants_advice,
             remedies: self.job.remedies.clone(),
             directory: snapshot.directory_fd.is_some(),
@@ -522,6 +528,7 @@ impl Attempt<'_> {
             ToDeputy::ExecDirectly => return Err(self.execute_here(snapshot, request)),
             ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
             ToDeputy::DeviceBusy(why) => return Err(RunError::DeviceBusy(why)),
+            ToDeputy::ClockAhead(why) => return Err(RunError::Instead(AlternativeStart::ClockAhead(why))),
             ToDeputy::NeedsPrompt(why) => return Err(RunError::NeedsPrompt(why)),
             _ => return Err(RunError::Answer),
         };

@@ -53,7 +53,6 @@ mod background;
 mod directories;
 mod drain;
 mod event;
-pub(crate) mod file_clock;
 mod foreign_files;
 mod fscrypt;
 mod inode_access;

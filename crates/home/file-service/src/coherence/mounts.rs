@@ -100,7 +100,12 @@ impl FileSystem {
             read_mounts().map(|(mounts, device)| option_of(&mounts, device, wanted))
         };
 
-        Ok(match sys::file_system(file.as_fd())?.0 {
+        let magic = sys::file_system(file.as_fd())?.0;
+        if magic == ZFS_MAGIC {
+            afield_link::file_clock::use_ticks_only();
+        }
+
+        Ok(match magic {
             _ if is_9p(file.as_fd())? => Self::Shared(Consistency::Loose),
             NFS_MAGIC => find_option(&UNCACHED_NFS_OPTIONS)?
                 .map_or(Self::Shared(Consistency::Strict), Self::UncachedNfs),

@@ -9,12 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use afield_link::deferred::Delegation;
+use afield_link::file_clock;
 use afield_link::invalidation;
 use afield_link::outage::uptime;
 use afield_linux::Limit;
 
 use super::event::{Event, Key, NAME_EVENTS};
-use super::{Mark, State, Subscription, file_clock};
+use super::{Mark, State, Subscription};
 
 /// Maximum number of recorded changes. Beyond it, those that the node has seen are dropped, and a change to a name counts for its whole directory.
 const CHANGES_MAX: Limit = Limit::new(1 << 14, 4);

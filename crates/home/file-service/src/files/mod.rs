@@ -446,6 +446,11 @@ impl FileService {
         }
     }
 
+    /// Returns the latest time that the node may have had a file given, since 1970.
+    pub fn latest_date(&self) -> std::time::Duration {
+        self.dates.latest()
+    }
+
     /// Returns the sizes of the tables, with which tests detect leaks.
     pub fn counts(&self) -> Counts {
         Counts {
@@ -534,6 +539,7 @@ impl FileService {
             Delegation::Clock(time) => self.deferral.collisions.late.set_time(time),
             Delegation::Readings(is_on) => session.set_readings(is_on),
             Delegation::Date(date) => self.dates.set(date),
+            Delegation::Pause => self.dates.pause(),
             Delegation::Reading(_) => return Err(Errno::INVAL),
         }
         Ok(())
@@ -592,7 +598,7 @@ impl FileService {
             Ok(outcome) => outcome,
         };
         if let Some(dating) = dating {
-            self.dates.finish(&self.tree, &self.cache, dating);
+            self.dates.finish(&self.tree, &self.cache, dating, reply);
         }
         own_changes::note(&self.tree, opcode, whole.clone());
         self.deferral.collisions.late.note(opcode, whole.clone());

@@ -75,6 +75,15 @@ pub enum ToDeputy {
     NeedsPrompt(String),
     /// The job was [`Refused`](Self::Refused) because another job uses a device that it needs.
     DeviceBusy(String),
+    /// The job was [`Refused`](Self::Refused) because the node's clock is too far ahead.
+    ClockAhead(String),
+    /// The guest has exited. Wait until no file can get an earlier time than this one.
+    AwaitClock {
+        /// Since 1970.
+        time: std::time::Duration,
+        /// Whether some files get only the times of timer ticks.
+        is_coarse: bool,
+    },
     /// The process that asked to start the job is already a guest on the requested node, and should execute
     /// the program itself. No further messages follow.
     ExecDirectly,

@@ -202,6 +202,8 @@ pub struct RunRequest {
     pub holdings: Option<Holdings>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
+    /// Whether the job must not start if the node's clock is too far ahead.
+    pub needs_clock: bool,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
     /// `None` if the job gets no hints at all.

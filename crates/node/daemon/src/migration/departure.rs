@@ -215,6 +215,7 @@ impl DepartingGuest {
                 ipc_owner: credentials::owns_ipc(self.leader),
                 childless: false,
                 clocks_ns: [0; 2],
+                clock_use: Default::default(),
                 cpus: Vec::new(),
                 is_spread: false,
                 containment: None,

@@ -142,6 +142,7 @@ pub fn spawn() -> Spawn {
         ipc_owner: false,
         childless: true,
         clocks_ns: [next_hour_ns(); 2],
+        clock_use: Default::default(),
         cpus: Vec::new(),
         is_spread: false,
         containment: None,

@@ -375,7 +375,10 @@ impl Caches {
                 self.attributes.forget(directory);
                 self.opens.invalidate(directory)
             }
-            Change::Attributes { inode } | Change::Contents { inode } => self.drop_inode(inode),
+            Change::Attributes { inode } | Change::Contents { inode } => {
+                self.shown.note_foreign_change(inode);
+                self.drop_inode(inode)
+            }
         }
     }
 

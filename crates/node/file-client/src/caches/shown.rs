@@ -81,6 +81,13 @@ impl ShownAttributes {
         Some(*shown)
     }
 
+    /// Records that another process has changed an inode. If its real ctime is unknown, a later one could pass for that.
+    pub fn note_foreign_change(&mut self, inode: u64) {
+        if self.0.get(&inode).is_some_and(|shown| shown.real_ctime.is_none()) {
+            self.forget(inode);
+        }
+    }
+
     pub fn forget(&mut self, inode: u64) {
         self.0.remove(&inode);
     }

@@ -59,6 +59,7 @@ use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
 use crate::caches::{CAPABILITIES, Caches};
+use crate::dates::Date;
 use crate::request::{Request, encode};
 use crate::spares::Order;
 use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
@@ -99,7 +100,7 @@ struct Deferral<'a, 'b> {
     touched: Modifications,
     bases: Bases,
     /// Set once the request has been sent with this date.
-    date: Option<Duration>,
+    date: Option<Date>,
     /// The request as home gets it.
     header: RequestHeader,
     body: Vec<u8>,

@@ -16,6 +16,7 @@ use super::{Caller, Client};
 use crate::caches::births;
 use crate::caches::holdings::Holder;
 use crate::request::Request;
+use crate::table::{Forwarded, is_output};
 
 impl Client {
     /// Returns the caller, if the node can predict the results of its changes.
@@ -71,10 +72,18 @@ impl Client {
     pub(super) fn adopt_output(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let job = self.holding_job(exchange)?;
         let (directory, flags) = self.opened_for_writing(&exchange.request)?;
-        if flags & libc::O_ACCMODE == libc::O_WRONLY || flags & libc::O_TRUNC != 0 {
+        if is_output(flags) {
             self.adopt((directory, exchange.inode()), job);
         }
         None
+    }
+
+    /// Like [`adopt_output`](Self::adopt_output), after an `open` that has waited. Its reply may have brought the directory.
+    pub(super) fn adopt_opened(&mut self, open: &Forwarded) -> Option<()> {
+        match self.caches.kernel_cache.parents(open.inode)[..] {
+            [directory] => self.adopt((directory, open.inode), open.creator?.job),
+            _ => None,
+        }
     }
 
     /// Lets `job` hold an older file, if it holds the directory.

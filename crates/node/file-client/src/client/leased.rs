@@ -222,7 +222,9 @@ impl Client {
         self.track(exchange);
         let changed: Vec<_> = exchange.forwarded.take()?.touched.inodes().collect();
         if has(libc::O_TRUNC) {
+            self.caches.shown.forget(inode);
             self.dates.choose(None, (self.caches.changes, 0), now);
+            self.announce(true);
         }
         for &inode in &changed {
             let resources = self.caches.prefetched.mark_modified(inode);

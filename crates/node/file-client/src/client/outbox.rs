@@ -64,6 +64,10 @@ impl Client {
         if is_reading(forwarded.opcode) {
             self.caches.read(forwarded.inode);
         }
+        if forwarded.touched.modifies_anything() {
+            self.dates.set_written(None);
+            self.announce(false);
+        }
 
         self.table.insert(unique, Entry::Forwarded(forwarded));
         self.outbox.push_back(request);

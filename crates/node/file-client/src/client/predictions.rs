@@ -2,7 +2,7 @@
 //!
 //! The node applies each [dated](crate::dates) change to its cached attributes, which then stay complete. A `stat` waits
 //!
-//! * after a change without a date;
+//! * after a change without a date, or whose ctime is in doubt;
 //! * for a new inode whose number is unknown, and the first time for a new directory or symbolic link;
 //! * if only home knows the result: the blocks of a large file with holes, the set-ID bits, the links after renaming a directory, and
 //!   times that a file system may not store.
@@ -14,6 +14,7 @@ use afield_abi::fuse::{
 };
 use afield_link::deferred::{ASSIGNED, DATED, Delegation, Scope, Stamps};
 use afield_link::shortcuts::Shortcut;
+use afield_link::wall_clock::ClockUse;
 use afield_linux::Pid;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -23,7 +24,8 @@ use super::stages::{Exchange, Step};
 use crate::caches::births::{self, basic_status};
 use crate::caches::holdings::Holder;
 use crate::caches::shown::Shown;
-use crate::caches::touched::Modifications;
+use crate::caches::touched::{DataChange, Modifications};
+use crate::dates::{Date, Times};
 use crate::request::Request;
 use crate::table::Forwarded;
 
@@ -36,27 +38,27 @@ const SECONDS_MAX: u64 = i32::MAX as u64;
 /// The complete attributes that inodes have had before a change.
 pub type Bases = Vec<(u64, Attributes)>;
 
-fn stamped(mut attributes: Attributes, stamps: Stamps, date: Duration) -> Attributes {
-    let time = (date.as_secs(), date.subsec_nanos());
+fn stamped(mut attributes: Attributes, stamps: Stamps, times: Times) -> Attributes {
+    let [time, ctime] = [times.date, times.ctime].map(|it| (it.as_secs(), it.subsec_nanos()));
     if stamps.atime {
         (attributes.atime, attributes.atime_nanoseconds) = time;
     }
     if stamps.mtime {
         (attributes.mtime, attributes.mtime_nanoseconds) = time;
     }
-    (attributes.ctime, attributes.ctime_nanoseconds) = time;
+    (attributes.ctime, attributes.ctime_nanoseconds) = ctime;
     attributes
 }
 
 /// Returns the attributes of a directory in which `opcode` has changed a name.
-fn directory_after(opcode: Opcode, before: Attributes, date: Duration) -> Attributes {
+fn directory_after(opcode: Opcode, before: Attributes, times: Times) -> Attributes {
     // Some file systems always report one link.
     let links = match opcode {
         Opcode::MakeDirectory if before.links > 1 => before.links.saturating_add(1),
         Opcode::RemoveDirectory if before.links > 1 => before.links - 1,
         _ => before.links,
     };
-    stamped(Attributes { links, ..before }, Stamps::MODIFIED, date)
+    stamped(Attributes { links, ..before }, Stamps::MODIFIED, times)
 }
 
 /// Returns the 512-byte blocks of a file that `write` leaves with `size`, and updates its `holes`. Assemblers and linkers write out of order.
@@ -82,7 +84,7 @@ fn file_after(
     request: &Request<'_>,
     [before, after]: [Attributes; 2],
     holes: &mut u64,
-    date: Duration,
+    times: Times,
 ) -> Option<Attributes> {
     let stamps = match request.opcode {
         Opcode::Create => Stamps::BOTH,
@@ -96,7 +98,7 @@ fn file_after(
         _ => (after.size == 0).then_some(0)?,
     };
 
-    let after = stamped(Attributes { blocks, ..after }, stamps, date);
+    let after = stamped(Attributes { blocks, ..after }, stamps, times);
     let is_plain = after.mode & (libc::S_IFMT | 0o7000) == libc::S_IFREG && before.mode & 0o7000 == 0;
     (is_plain && after.block_size == BLOCK_BYTES && after.atime.max(after.mtime) <= SECONDS_MAX)
         .then_some(after)
@@ -123,6 +125,47 @@ impl Client {
         self.dates.is_simulated = true;
     }
 
+    /// Sets the part that the node's clock has in dates. `read` returns a time between those of all earlier and all later changes
+    /// to the node's own files.
+    pub fn set_clock_use(&mut self, clock_use: ClockUse, read: fn() -> Duration) {
+        self.dates.set_clock_use(clock_use, read);
+    }
+
+    /// Asks home for the readings that dates need, ahead of the request that is being tracked.
+    fn start_dates(&mut self) -> bool {
+        let starts = self.uses(Shortcut::DatedChanges) && self.dates.start(self.caches.changes + 1);
+        if starts {
+            self.give_back(Delegation::Readings(true));
+            // No earlier request may pass for a confirmation of that.
+            self.caches.changes += 1;
+        }
+        starts
+    }
+
+    /// Starts dating before a job with a volume can come to hold anything.
+    pub(super) fn prepare_dates(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        if self.dates.is_compared() && self.holding_job(exchange).is_some() {
+            self.start_dates();
+        }
+        None
+    }
+
+    /// Keeps the next change, which has no date, in order with the earlier ones. The node `answers` it itself or not.
+    pub(super) fn announce(&mut self, answers: bool) {
+        for message in self.dates.announce(answers, self.now).into_iter().flatten() {
+            self.give_back(message);
+        }
+    }
+
+    /// Lets jobs see the new ctimes that a successful request causes.
+    pub(super) fn forget_shown(&mut self, opcode: Opcode, touched: &Modifications) {
+        for inode in touched.inodes() {
+            if opcode != Opcode::Open || touched.data_change(inode) != DataChange::None {
+                self.caches.shown.forget(inode);
+            }
+        }
+    }
+
     /// Returns the caller's job, if that may hold files.
     pub(super) fn holding_job(&self, exchange: &Exchange<'_, '_>) -> Option<Pid> {
         let caller = self.deferring_caller(exchange)?;
@@ -146,10 +189,10 @@ impl Client {
         request: &Request<'_>,
         job: Option<Pid>,
         (touched, bases): (&Modifications, &Bases),
-    ) -> Option<Duration> {
-        if !self.dates.is_running() {
-            return None;
-        }
+    ) -> Option<Date> {
+        self.forget_shown(request.opcode, touched);
+        self.dates
+            .set_written((request.opcode == Opcode::Write).then_some(request.header.inode));
 
         // Only the holder may choose an inode's mtime. Linking, renaming and unlinking leave a file's own as it is.
         let directories = || touched.names().iter().map(|(directory, _)| *directory);
@@ -158,13 +201,13 @@ impl Client {
             record.is_some_and(|it| it.keeps_dates && it.attributes.uid == request.header.uid)
                 && !self.table.in_flight().any(|other| other.may_disturb(inode))
         };
-        // A guest may have set a time from the node's clock, which home would take for another process's.
+        // A guest may have set a time in the future, which home would take for another process's.
         let is_ahead = |(_, before): &(u64, Attributes)| {
             self.dates
                 .is_ahead(before.mtime, before.mtime_nanoseconds, self.now)
         };
         let job = job
-            .filter(|_| !self.gate.is_invalidating() && !self.gate.is_behind() && !self.outage.is_away)
+            .filter(|_| self.dates.is_running())
             .filter(|job| {
                 directories()
                     .chain([request.header.inode])
@@ -172,15 +215,14 @@ impl Client {
             })
             .filter(|_| !bases.iter().any(is_ahead));
 
-        let date = self
-            .dates
-            .choose(job, (self.caches.changes, request.bytes.len()), self.now)?;
-        if date.is_new {
-            self.give_back(Delegation::Date(
-                u64::try_from(date.time.as_nanos()).unwrap_or(u64::MAX),
-            ));
-        }
-        Some(date.time)
+        let size = (self.caches.changes, request.bytes.len());
+        let Some(mut date) = self.dates.choose(job, size, self.now) else {
+            self.announce(true);
+            return None;
+        };
+        date.news.inspect(|news| self.give_back(*news));
+        date.is_predictable &= !self.gate.is_invalidating() && !self.gate.is_behind() && !self.outage.is_away;
+        Some(date)
     }
 
     /// Completes the attributes of the inodes that a dated request has changed. The caches must have its other effects.
@@ -189,16 +231,16 @@ impl Client {
         request: &Request<'_>,
         (touched, bases): (&Modifications, &Bases),
         created: Option<u64>,
-        date: Duration,
+        date: Date,
     ) {
-        let (caches, now) = (&mut self.caches, self.now);
-        touched.inodes().for_each(|inode| caches.shown.forget(inode));
+        let (caches, now, times) = (&mut self.caches, self.now, date.times);
         let moves_file = |inode| {
             caches
                 .identity(inode, now)
                 .is_some_and(|(_, kind)| kind != libc::S_IFDIR)
         };
-        if touched.names().len() == 2 && !touched.targets().next().is_some_and(moves_file) {
+        let moves_directory = touched.names().len() == 2 && !touched.targets().next().is_some_and(moves_file);
+        if !date.is_predictable || moves_directory {
             return;
         }
 
@@ -206,9 +248,9 @@ impl Client {
         for &(inode, before) in bases.iter().chain(&new) {
             let mut holes = caches.attributes.holes(inode).map_or(0, |holes| *holes);
             let after = match touched.names().iter().any(|(directory, _)| *directory == inode) {
-                true => Some(directory_after(request.opcode, before, date)),
+                true => Some(directory_after(request.opcode, before, times)),
                 false => (caches.attributes.for_page_cache(inode, now))
-                    .and_then(|after| file_after(request, [before, after], &mut holes, date)),
+                    .and_then(|after| file_after(request, [before, after], &mut holes, times)),
             };
             if let Some(after) = after {
                 caches.attributes.set_predicted(inode, &after, now);
@@ -304,13 +346,8 @@ impl Client {
             .holding_job(exchange)
             .filter(|_| self.uses(Shortcut::DatedChanges))?;
         let record = self.caches.holdings.own(inode, Holder::Job(job), self.now)?;
-        if record.keeps_dates
-            && !self.is_just_created(inode)
-            && self.dates.missed(job, self.caches.changes + 1, self.now)
+        if record.keeps_dates && !self.is_just_created(inode) && self.dates.missed(job) && self.start_dates()
         {
-            self.give_back(Delegation::Readings(true));
-            // No earlier request may pass for a confirmation of that.
-            self.caches.changes += 1;
             exchange.forwarded.as_mut()?.sent_at = self.caches.changes;
         }
         None

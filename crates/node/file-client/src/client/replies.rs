@@ -157,6 +157,7 @@ impl Client {
         }
 
         let mut treatment = Treatment::Plain;
+        let is_output = matches!(&request.purpose, Purpose::Open(how) if how.is_output);
         match std::mem::take(&mut request.purpose) {
             Purpose::Open(_) if error == -EXECUTE_AT_HOME.as_raw() => {
                 treatment = Treatment::ExecuteAtHome(thread)
@@ -226,6 +227,12 @@ impl Client {
 
         // The thread that receives this reply holds a lock that the invalidations need.
         let invalidations = self.record(&mut request, &mut reply, passing);
+        if error == 0 {
+            self.forget_shown(request.opcode, &request.touched);
+        }
+        if error == 0 && is_output && !passing {
+            self.adopt_opened(&request);
+        }
         if treatment == Treatment::Plain && (passing || !invalidations.is_empty()) {
             treatment = Treatment::Stop(thread);
         }

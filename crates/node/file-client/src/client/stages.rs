@@ -149,6 +149,7 @@ const STAGES: &[Stage] = {
 
         // From here on, the request has home's handle, and the caches assume that home will execute it.
         always(&[], Client::translate_handle),
+        always(&[], Client::prepare_dates),
         always(&[], Client::track),
         always(&[Write], Client::write),
         always(&[GetLock, SetLock, SetLockWait], Client::lock_leased),
@@ -306,6 +307,10 @@ impl Client {
         };
         let bases = self.bases(&touched);
         self.touch(&touched);
+        if opcode == Opcode::Write {
+            // Its reply may never come this way.
+            self.forget_shown(opcode, &touched);
+        }
         self.caches.holdings.sent(request, &touched, self.caches.changes);
 
         let caller = self.deferring_caller(exchange);

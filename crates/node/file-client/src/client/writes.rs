@@ -137,6 +137,7 @@ impl Client {
         self.caches.changes += 1;
         self.dates
             .choose(None, (self.caches.changes, part.len()), self.now);
+        self.announce(true);
         self.outbox.push_back(part);
     }
 

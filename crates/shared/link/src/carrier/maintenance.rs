@@ -149,7 +149,7 @@ impl Shared {
             return;
         }
 
-        inner.core.set_wall_ms(crate::wall_clock::now_ms() as u64);
+        inner.core.set_wall_ms(crate::wall_clock::reported_ms() as u64);
         match inner.core.handle_timeout(now) {
             Timeout::Nothing => self.pump(&mut inner),
             Timeout::Lost => {

@@ -145,6 +145,7 @@ impl Captured {
                 ipc_owner: Rights::of(pid).is_some_and(|rights| rights.owns_ipc()),
                 childless: false,
                 clocks_ns: Default::default(),
+                clock_use: Default::default(),
                 cpus: Default::default(),
                 is_spread: afield_home_sys::proc::has_added_filter(pid),
                 containment: None,

@@ -1,9 +1,10 @@
 //! Handles the end of guests and deputies.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use afield_life::home::Phase;
+use afield_link::file_clock;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
 use afield_pause_points::PausePoint;
@@ -141,6 +142,7 @@ impl Deaths {
         self.drains().exited(&self.link, self.export.files(), pid, status);
         if pid == deputy.job {
             self.outages.renew_after(pid);
+            self.guests.end_on_error(self.delay_exit(&deputy));
         }
         let may_have_hint = pid == deputy.job && self.finish_advice(&deputy);
         if deputy.copies().is_some() {
@@ -163,6 +165,21 @@ impl Deaths {
             children,
         });
         Ok(())
+    }
+
+    /// Keeps a job from ending before home's clock has passed the times of its files. The next edit would look older than those.
+    fn delay_exit(&self, first: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+        let on_node = self.link.latest_time(&self.export.resources());
+        let time =
+            self.export.files().latest_date().max(on_node.unwrap_or_default()) + Duration::from_nanos(1);
+        if file_clock::reach(time) {
+            return Ok(());
+        }
+
+        let is_coarse = file_clock::read().is_coarse;
+        self.guests
+            .channels()
+            .tell(first, &ToDeputy::AwaitClock { time, is_coarse })
     }
 
     /// Returns whether the job of an exiting `first` process may get a hint.

@@ -1,11 +1,13 @@
-//! Warns the jobs on a node whose wall clock is off.
+//! Decides what a node's wall clock means for its jobs.
 //!
-//! The clocks are compared when home connects, and whenever it asks for the node's load.
+//! The clocks are compared when home connects, and whenever it asks for the node's load. In between, the node's pings show
+//! whether it has got ahead.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use afield_link::control::Load;
-use afield_link::wall_clock::{Skew, now_ms};
+use afield_link::resources::NodeResources;
+use afield_link::wall_clock::{ClockUse, LEAD_MAX, Skew, now_ms};
 use afield_rpc::CallError;
 use afield_sync::Mutex;
 
@@ -37,27 +39,67 @@ impl WallClock {
 }
 
 impl NodeLink {
+    /// Returns the node's time, less the link's delay in one direction.
+    fn pinged_ms(&self) -> Option<i64> {
+        self.writer.status()?.peer_wall_ms?.try_into().ok()
+    }
+
+    fn may_have_skew(&self) -> bool {
+        let is_ahead = |time_ms| Skew::of(time_ms, i64::MIN..=now_ms()).is_some();
+        self.clock.skew().is_some() || self.pinged_ms().is_some_and(is_ahead)
+    }
+
+    /// Asks the node only if there is reason to, since the user may have set a clock.
+    fn current_skew(&self) -> Option<Skew> {
+        if self.may_have_skew()
+            && let Err(error) = self.load()
+        {
+            tracing::debug!("reading the node's clock: {error}");
+        }
+        self.clock.skew()
+    }
+
+    /// Returns why a job that builds in a volume must not start.
+    pub(crate) fn clock_obstacle(&self) -> Option<String> {
+        let skew = self.current_skew().filter(|skew| skew.is_ahead())?;
+        Some(format!("the clock of node {} is {skew}", self.name))
+    }
+
     /// Returns the warning for a program whose job `began` at that time, unless one has been given since.
     pub(crate) fn clock_warning(&self, began: Instant) -> Option<String> {
-        let clock = &self.clock;
-        clock.skew()?;
+        if !self.may_have_skew() {
+            return None;
+        }
         {
-            let mut warned = clock.warned.lock();
+            let mut warned = self.clock.warned.lock();
             if warned.is_some_and(|time| time > began) {
                 return None;
             }
             *warned = Some(Instant::now());
         }
 
-        // The user may have set the clock.
-        if let Err(error) = self.load() {
-            tracing::debug!("reading the node's clock: {error}");
-        }
         Some(format!(
             "the clock of node {} is {}, which misleads programs that compare it with the times of files, such as make; {}",
             self.name,
-            clock.skew()?,
+            self.current_skew()?,
             Skew::REMEDY
         ))
+    }
+
+    pub(crate) fn clock_use(&self, resources: &NodeResources) -> ClockUse {
+        match resources.directories.iter().any(|it| it.is_writable) {
+            _ if self.clock.skew().is_some() => ClockUse::Unrelated,
+            true => ClockUse::Compared,
+            false => ClockUse::Related,
+        }
+    }
+
+    /// Returns the latest time that a job whose exit has just arrived can have left in the node's directories, unless that is too
+    /// far ahead to wait for. The exit has taken at least as long to get here as the fastest ping.
+    pub(crate) fn latest_time(&self, resources: &NodeResources) -> Option<Duration> {
+        let [node, home] = [self.pinged_ms()?, now_ms()].map(|ms| Duration::from_millis(ms.max(0) as u64));
+        let is_relevant = self.clock_use(resources) == ClockUse::Compared && node < home + LEAD_MAX;
+        // A ping's time is rounded down.
+        is_relevant.then(|| node + Duration::from_millis(1))
     }
 }
