@@ -117,6 +117,11 @@ impl AttributeCache {
         self.is_young(known, now).then_some(known.attributes)
     }
 
+    /// Like [`for_page_cache`](Self::for_page_cache), however old the entry is.
+    pub fn last_known(&self, inode: u64) -> Option<Attributes> {
+        self.of.get(&inode).map(|known| known.attributes)
+    }
+
     /// Drops the cached attributes of `inode` if reading it may change its access time. Called when a
     /// guest's read is sent to home.
     pub fn read(&mut self, inode: u64) {

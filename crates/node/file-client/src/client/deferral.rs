@@ -462,7 +462,8 @@ impl Deferral<'_, '_> {
         let is_file = self.held(inode).is_none_or(|it| it.kind() == libc::S_IFREG);
 
         // Even a file that the job has made may be a token that it has put back, and that another process has taken since.
-        self.claim(CLAIMS_NAME, before.is_none_or(|it| is_empty_file(&it)) && is_file);
+        let last = self.client.caches.attributes.last_known(inode);
+        self.claim(CLAIMS_NAME, last.is_none_or(|it| is_empty_file(&it)) && is_file);
         self.commit(None)?;
         if let (true, Holder::Job(job)) = (is_token, self.holder) {
             self.client
