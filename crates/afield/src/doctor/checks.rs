@@ -98,7 +98,7 @@ pub(super) fn findings(settings: &Settings) -> Vec<Finding> {
             Home,
             "file change events (fanotify)",
             &changes,
-            "nodes cannot cache these files; keep them on a local file system, or a shared one that is mounted with caching",
+            "nodes cannot cache these files; keep them on a local file system such as ext4, or a shared one that is mounted with caching",
         ),
         optional(
             Home,

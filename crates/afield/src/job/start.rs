@@ -152,7 +152,6 @@ fn job(
         allows_lost_workers: plan.allows_lost_workers,
         holdings: Some(Holdings {
             directories: plan.own.iter().map(Into::into).collect(),
-            store: settings.store().into(),
         }),
         copies: plan.copies.clone(),
         needs_clock: !plan.project_volumes.is_empty(),

@@ -8,13 +8,12 @@
 //!
 //! # Differences from Linux
 //!
-//! An `open` with `O_NONBLOCK` at home fails with `EWOULDBLOCK` during the microsecond in which home probes
-//! whether the file is open elsewhere. A reader is affected only if a guest has the file open for writing.
+//! An `open` for writing with `O_NONBLOCK` at home fails with `EWOULDBLOCK` during the microsecond in which home probes
+//! whether the file has writers.
 //!
 //! While a file with a spare inode is open and empty, its times may be a round trip too early.
 //!
-//! Under `--own`, a new file's birth time can be two seconds too early, and `inotify` at home reports names
-//! like `#1234`. `files.shortcuts_off = ["spare-inodes"]` prevents both.
+//! Under `--own`, a new file's birth time can be two seconds too early. `files.shortcuts_off = ["spare-inodes"]` prevents that.
 //!
 //! Under `--own`, a hard link becomes a copy if another process removes the source's last name within a round trip. The job's
 //! `fchmod` of a descriptor that it has opened before then fails with `ESTALE`.

@@ -11,7 +11,8 @@
 use std::collections::{HashMap, HashSet};
 
 use afield_abi::fuse::{
-    EntryReply, Opcode, OpenReply, ReleaseRequest, ReplyHeader, RequestHeader, release_flag,
+    EntryReply, Opcode, OpenReply, ReleaseRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
+    WriteRequest, release_flag, set_flag,
 };
 use afield_file_service::files::{FileService, Outcome, status_reply};
 use afield_linux::{Errno, Pid};
@@ -46,6 +47,8 @@ struct OpenFile {
     inode: u64,
     /// Whether the access mode allows shared writable mappings.
     is_mappable: bool,
+    /// The size that the node assumes, if it has created, emptied or resized the file.
+    size: Option<u64>,
 }
 
 /// Lists a change as being executed until it is dropped.
@@ -143,6 +146,44 @@ impl Fence {
             .values()
             .filter(|file| file.inode == inode && file.is_mappable);
         files.map(|file| file.owner).collect()
+    }
+
+    /// Returns the size of each open file as the node's own changes have left it, if they alone determine that.
+    pub fn own_sizes(&self) -> HashMap<u64, u64> {
+        let mut sizes = HashMap::new();
+        for file in self.0.lock().handles.values() {
+            if let Some(size) = file.size {
+                let known = sizes.entry(file.inode).or_default();
+                *known = size.max(*known);
+            }
+        }
+        sizes
+    }
+
+    /// Follows the size of an open file through a request that has succeeded.
+    fn note_size(&self, opcode: Opcode, body: &[u8]) -> Option<()> {
+        match opcode {
+            Opcode::Write => {
+                let (write, _) = WriteRequest::read_from_prefix(body).ok()?;
+                let handles = &mut self.0.lock().handles;
+                let size = handles.get_mut(&write.handle)?.size.as_mut()?;
+                let start = if write.flags & libc::O_APPEND as u32 != 0 {
+                    *size
+                } else {
+                    write.offset
+                };
+                *size = start.saturating_add(write.size.into()).max(*size);
+            }
+            Opcode::SetAttributes => {
+                const BOTH: u32 = set_flag::SIZE | set_flag::HANDLE;
+                let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
+                if set.valid & BOTH == BOTH {
+                    self.0.lock().handles.get_mut(&set.handle)?.size = Some(set.size);
+                }
+            }
+            _ => {}
+        }
+        Some(())
     }
 
     /// Returns the pids of the guests that have lost their deputies. They may still be running on the node,
@@ -263,12 +304,17 @@ impl Fence {
         if let Some((handle, inode)) = held {
             let is_lock = matches!(opcode, Opcode::SetLock | Opcode::SetLockWait);
             let is_mappable = !is_lock && first as i32 & libc::O_ACCMODE == libc::O_RDWR;
+            let is_empty = opcode == Opcode::Create || !is_lock && first as i32 & libc::O_TRUNC != 0;
             let file = OpenFile {
                 owner: pid,
                 inode,
                 is_mappable,
+                size: is_empty.then_some(0),
             };
             self.0.lock().handles.entry(handle).or_insert(file);
+        }
+        if is_success {
+            self.note_size(opcode, &request[size_of::<RequestHeader>()..]);
         }
         outcome
     }

@@ -12,8 +12,8 @@ use afield_link::undelivered::{Job, TARGETS_MAX, Target};
 use afield_linux::Pid;
 use afield_pause_points::PausePoint;
 use afield_sync::{Mutex, MutexGuard, rank};
-use afield_undelivered::format::{Naming, Outcome, Position};
-use afield_undelivered::ledger::Ledger;
+use afield_undelivered::format::{Outcome, Position};
+use afield_undelivered::ledger::{Ledger, NameChange};
 use afield_undelivered::now_ms;
 use tracing::debug;
 
@@ -34,7 +34,25 @@ pub struct Change {
     pub target: Target,
     pub pid: Pid,
     pub parts: Vec<(Position, Arc<[u8]>)>,
-    pub naming: Option<Naming>,
+    /// Whether `parts` is a truncation that the node has answered by itself.
+    pub is_resize: bool,
+    /// The target's path, if the ledger may lack it.
+    pub path: Option<Vec<u8>>,
+    /// The changes to names, also to those of a file that the target replaces.
+    pub names: Vec<(Target, NameChange)>,
+}
+
+impl Change {
+    pub fn new(target: Target, pid: Pid, parts: Vec<(Position, Arc<[u8]>)>) -> Self {
+        Self {
+            target,
+            pid,
+            parts,
+            is_resize: false,
+            path: None,
+            names: Vec::new(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -177,7 +195,9 @@ pub fn send(
         target,
         pid,
         parts,
-        naming,
+        is_resize,
+        path,
+        names,
     }) = change
     else {
         return write();
@@ -192,13 +212,19 @@ pub fn send(
     for (position, data) in parts {
         ledger.record(target, job.clone(), position, data);
     }
-    if let Some(naming) = naming {
-        ledger.record_naming(target, job, naming);
+    if is_resize {
+        ledger.note_resize(target);
     }
-    ledger.note_writer(target, pid, || match target {
-        Target::File(handle) => receipts.paths.lock().get(&handle).cloned(),
-        _ => None,
-    });
+    let is_writer = names.is_empty() || names.iter().any(|(_, it)| matches!(it, NameChange::Named(..)));
+    for (target, change) in names {
+        ledger.record_name(target, job.clone(), change);
+    }
+    if is_writer {
+        ledger.note_writer(target, pid, || match target {
+            Target::File(handle) => receipts.paths.lock().get(&handle).cloned(),
+            _ => path,
+        });
+    }
     if context.spool.is_open() {
         ledger.note_outage(false);
     }

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use afield_abi::fuse::write_flag::RANGES;
-use afield_abi::fuse::{Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag};
+use afield_abi::fuse::{
+    CreateRequest, LinkRequest, Opcode, OpenRequest, ROOT_INODE, Rename2Request, RenameRequest,
+    RequestHeader, SetAttributesRequest, WriteRequest, set_flag,
+};
 use afield_context::receipts::{self, Change};
 use afield_file_client::request::Request;
-use afield_link::deferred::{assigned_id, is_deferred, is_delegated};
+use afield_link::deferred::{Subjects, assigned_id, is_deferred, is_delegated};
 use afield_link::undelivered::Target;
 use afield_linux::Pid;
 use afield_linux::proc::{Stat, Status};
 use afield_undelivered::format::{Naming, Outcome, Position, Renamed};
+use afield_undelivered::ledger::NameChange;
 use afield_undelivered::now_ms;
 use zerocopy::FromBytes;
 
@@ -66,14 +70,14 @@ pub(super) fn note_member_close(server: &FuseServer, inode: u64, tid: Pid) {
     }
 }
 
-/// Returns how a FUSE request for home changes a file's data, or its name in an own directory.
+/// Returns how a FUSE request for home changes a file's data, or its names in an own directory.
 pub(super) fn change_of(server: &FuseServer, request: &[u8]) -> Option<Change> {
     let (header, body) = RequestHeader::read_from_prefix(request)
         .ok()
         .filter(|_| server.context.receipts.is_enabled())?;
     let truncation = |size| vec![(Position::Truncate(size), Arc::default())];
 
-    let mut naming = None;
+    let mut is_resize = is_deferred(&header);
     let (inode, parts) = match Opcode::from_wire(header.opcode)? {
         Opcode::Write if !server.home.retained.has(header.inode) => {
             let (write, data) = WriteRequest::read_from_prefix(body).ok()?;
@@ -83,34 +87,107 @@ pub(super) fn change_of(server: &FuseServer, request: &[u8]) -> Option<Change> {
                 _ => Position::Next(None),
             };
             let part = (!data.is_empty()).then(|| (position, data.into()));
+            is_resize = false;
             (header.inode, Vec::from_iter(part))
         }
         Opcode::SetAttributes => {
             let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
+            is_resize |= set.valid & set_flag::BEHIND != 0;
             (set.valid & set_flag::SIZE != 0).then(|| (header.inode, truncation(set.size)))?
         }
         Opcode::Open => {
             let (open, _) = OpenRequest::read_from_prefix(body).ok()?;
             (open.flags & libc::O_TRUNC as u32 != 0).then(|| (header.inode, truncation(0)))?
         }
-
-        Opcode::Rename | Opcode::Rename2 => {
-            server.context.receipts.note_rename();
-            let (inode, renamed) = is_delegated(&header).then(|| describe_rename(server, request))??;
-            naming = Some(Naming::Renamed(renamed));
-            (inode, Vec::new())
-        }
         Opcode::Create if is_deferred(&header) => {
-            naming = is_delegated(&header).then_some(Naming::Created);
+            // A build step's empty file is not worth saving.
+            is_resize = is_delegated(&header);
             (assigned_id(&header), truncation(0))
         }
+        Opcode::Rename | Opcode::Rename2 => {
+            server.context.receipts.note_rename();
+            return change_of_names(server, request);
+        }
+        Opcode::Link | Opcode::Unlink | Opcode::RemoveDirectory => return change_of_names(server, request),
         _ => return None,
     };
+
+    let target = Target::Inode(inode);
+    let mut change = Change {
+        is_resize,
+        ..Change::new(target, header.pid, parts)
+    };
+    if header.opcode == Opcode::Create as u32 {
+        let path = entry_path(
+            server,
+            header.inode,
+            names(body, size_of::<CreateRequest>()).next()?,
+        );
+        match is_delegated(&header) {
+            true => change
+                .names
+                .push((target, NameChange::Named(path, Naming::Created))),
+            false => change.path = Some(path),
+        }
+    } else if server.context.receipts.ledger().lacks_path(target) {
+        change.path = Some(server.tree.cached().path_of(inode));
+    }
+    Some(change)
+}
+
+/// Returns the names that follow a request's record.
+fn names(body: &[u8], record_bytes: usize) -> impl Iterator<Item = &[u8]> {
+    body.get(record_bytes..)
+        .unwrap_or_default()
+        .split(|byte| *byte == 0)
+}
+
+/// Only a complete path is absolute.
+fn entry_path(server: &FuseServer, directory: u64, name: &[u8]) -> Vec<u8> {
+    match server.tree.cached().path_of(directory) {
+        above if above.is_empty() && directory != ROOT_INODE => name.to_vec(),
+        above => [&above[..], b"/", name].concat(),
+    }
+}
+
+/// Describes a link, removal or rename in an own directory.
+fn change_of_names(server: &FuseServer, request: &[u8]) -> Option<Change> {
+    let (header, body) = RequestHeader::read_from_prefix(request).ok()?;
+    let opcode = Opcode::from_wire(header.opcode).filter(|_| is_delegated(&header))?;
+    // The records begin with the linked inode, or the new directory.
+    let (first, _) = u64::read_from_prefix(body).ok()?;
+    let (directory, name) = match opcode {
+        Opcode::Link => (header.inode, names(body, size_of::<LinkRequest>()).next()?),
+        Opcode::Rename => (first, names(body, size_of::<RenameRequest>()).nth(1)?),
+        Opcode::Rename2 => (first, names(body, size_of::<Rename2Request>()).nth(1)?),
+        _ => (header.inode, names(body, 0).next()?),
+    };
+    let path = entry_path(server, directory, name);
+
+    let mut changes = Vec::new();
+    match Subjects::of(&header, body) {
+        None => changes.push((Target::Inode(first), NameChange::Linked(path))),
+        Some(Subjects {
+            moved,
+            unlinked,
+            links,
+        }) => {
+            if unlinked != 0 {
+                let (path, is_last) = (path.clone(), links <= 1 || opcode == Opcode::RemoveDirectory);
+                changes.push((Target::Inode(unlinked), NameChange::Unlinked { path, is_last }));
+            }
+            if let Some((inode, renamed)) = (moved != 0).then(|| describe_rename(server, request)).flatten() {
+                changes.push((
+                    Target::Inode(inode),
+                    NameChange::Named(path, Naming::Renamed(renamed)),
+                ));
+            }
+        }
+    }
+    let target = changes.last()?.0;
     Some(Change {
-        target: Target::Inode(inode),
-        pid: header.pid,
-        parts,
-        naming,
+        names: changes,
+        ..Change::new(target, header.pid, Vec::new())
     })
 }
 

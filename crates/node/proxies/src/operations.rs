@@ -116,12 +116,7 @@ impl Operation<'_> {
         };
         if self.variant == Variant::WriteBack {
             let parts = vec![(Position::Ranges(self.offset as u64), self.data.into())];
-            return (!self.data.is_empty()).then_some(Change {
-                target,
-                pid,
-                parts,
-                naming: None,
-            });
+            return (!self.data.is_empty()).then(|| Change::new(target, pid, parts));
         }
 
         let position = match u64::try_from(self.offset) {
@@ -130,12 +125,7 @@ impl Operation<'_> {
             }
             _ => Position::Next(None),
         };
-        Some(Change {
-            target,
-            pid,
-            parts: vec![(position, self.data.into())],
-            naming: None,
-        })
+        Some(Change::new(target, pid, vec![(position, self.data.into())]))
     }
 
     pub fn send(self, proxies: &Proxies, pid: Pid, id: u64) -> Result<(), Errno> {

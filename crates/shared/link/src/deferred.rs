@@ -10,7 +10,7 @@
 //! Home can recall a [`Delegation`] at any time. The node returns it in a `NOTIFY_REPLY`, which follows every request
 //! that it has deferred under it.
 
-use afield_abi::fuse::{RequestHeader, SetAttributesRequest, set_flag};
+use afield_abi::fuse::{Opcode, RequestHeader, SetAttributesRequest, set_flag};
 use afield_abi::repositories::{Tool, may_equal};
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -162,6 +162,30 @@ pub struct Spares {
     pub used: u64,
     /// How many further spares home is to make in this directory.
     pub wanted: u64,
+}
+
+/// Ends a deferred removal or rename. If home does not execute that, its own names do not tell which files the job has meant.
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct Subjects {
+    /// The ID of the inode that gets another name, or 0.
+    pub moved: u64,
+    /// The ID of the inode that is removed or replaced, or 0.
+    pub unlinked: u64,
+    /// How many names the latter has had.
+    pub links: u64,
+}
+
+impl Subjects {
+    /// Returns `None` for other requests.
+    pub fn of(header: &RequestHeader, body: &[u8]) -> Option<Self> {
+        let has_record = matches!(
+            Opcode::from_wire(header.opcode)?,
+            Opcode::Unlink | Opcode::RemoveDirectory | Opcode::Rename | Opcode::Rename2
+        );
+        let (_, record) = Self::read_from_suffix(body).ok()?;
+        (has_record && is_deferred(header)).then_some(record)
+    }
 }
 
 /// Number of spare inodes with which a node begins to use a directory.

@@ -10,7 +10,7 @@ use afield_link::identity::merged_inode;
 use afield_link::undelivered::Target;
 
 use crate::format::Position;
-use crate::store::Saved;
+use crate::store::{Piece, Saved};
 
 /// Why a copy may differ from the file that the job would have left.
 #[derive(Debug)]
@@ -61,6 +61,10 @@ fn agrees(copy: &File, size: u64, offset: u64, data: &[u8]) -> io::Result<bool> 
     Ok(present.iter().zip(data).all(|(old, new)| old == new || *old == 0))
 }
 
+fn empties(piece: &Piece) -> bool {
+    piece.position == Position::Truncate(0)
+}
+
 /// Opens home's version of a file, whether or not its rename has arrived.
 fn open_original(saved: &Saved, open: impl Fn(&Path) -> io::Result<File>) -> io::Result<File> {
     let new = open(saved.path().unwrap_or(Path::new("")));
@@ -70,6 +74,11 @@ fn open_original(saved: &Saved, open: impl Fn(&Path) -> io::Result<File>) -> io:
     let Ok(new) = new else {
         return Ok(old);
     };
+
+    // Only its directory has been renamed, or its first name removed.
+    if renamed.inode_number == 0 {
+        return Ok(old);
+    }
 
     // The rename may have been about to replace a file, or the job may have used the old name again.
     for file in [old, new] {
@@ -87,8 +96,17 @@ pub fn complete(
     mut copy: &File,
     open: impl Fn(&Path) -> io::Result<File>,
 ) -> io::Result<Option<Caveat>> {
+    // A last truncation that has waited for home may never have returned, and would only hide data.
+    let counts = |(sequence, piece): &(&u64, &Piece)| {
+        piece.bytes > 0 || Some(**sequence) == saved.description.resized_at
+    };
+    let mut pieces = Vec::from_iter(&saved.pieces);
+    let is_new = saved.description.naming.is_some() && pieces.first().is_some_and(|(_, it)| empties(it));
+    pieces.truncate(pieces.iter().rposition(counts).map_or(0, |last| last + 1));
+    let emptied = pieces.iter().rposition(|(_, piece)| empties(piece));
+
     let (mut caveat, mut has_changed) = (None, false);
-    if !matches!(saved.description.target, Target::Stream(_)) && !saved.is_whole() {
+    if !matches!(saved.description.target, Target::Stream(_)) && !is_new && emptied.is_none() {
         match open_original(saved, open) {
             Ok(original) => {
                 // Files of `/proc` have the size 0, and some have no end.
@@ -107,22 +125,15 @@ pub fn complete(
         }
     }
 
-    // A last truncation may still have been waiting for home, and would only hide data.
-    let count = saved
-        .pieces
-        .values()
-        .rposition(|piece| piece.bytes > 0)
-        .map_or(0, |last| last + 1);
     let mut overwrites = false;
     let (mut appends, mut end, mut data) = (caveat.is_some(), None, Vec::new());
-    for piece in saved.pieces.values().take(count) {
+    for (_, piece) in pieces.into_iter().skip(emptied.unwrap_or(0)) {
         data.resize(piece.bytes as usize, 0);
         File::open(&piece.source)?.read_exact_at(&mut data, piece.start)?;
         let size = copy.metadata()?.len();
 
         let offset = match piece.position {
             Position::Truncate(size) => {
-                has_changed &= size > 0;
                 copy.set_len(size)?;
                 size
             }

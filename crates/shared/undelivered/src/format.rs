@@ -39,6 +39,11 @@ pub struct Description {
     pub progress: Option<Progress>,
     /// Set if home may lack the name `path`. Such a file counts even without data.
     pub naming: Option<Naming>,
+    /// Whether the job has removed or replaced the file's last name.
+    #[serde(default)]
+    pub is_removed: bool,
+    /// The sequence number of the last truncation that the node has answered by itself. Others may never have returned.
+    pub resized_at: Option<u64>,
 }
 
 /// How a file in an own directory has got a name that home has not confirmed.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use afield_link::undelivered::{Job, Receipt, Target};
 use afield_linux::Pid;
 
-use crate::format::{Description, Naming, OVERHEAD_BYTES, Outcome, Position, Progress};
+use crate::format::{Description, Naming, OVERHEAD_BYTES, Outcome, Position, Progress, Renamed};
 
 /// How long before the report of a process's death the kernel may have closed its files.
 const DYING_MS_MAX: u64 = 1000;
@@ -20,6 +20,9 @@ const OUTCOMES_MAX: usize = 1024;
 /// The number of writers beyond which any process counts as one.
 const WRITERS_MAX: usize = 64;
 
+/// The number of further names that are followed for one file.
+const LINKS_MAX: usize = 8;
+
 type Outcomes = BTreeMap<Arc<Job>, Outcome>;
 
 #[derive(Debug, Clone)]
@@ -27,6 +30,19 @@ pub struct Write {
     pub sequence: u64,
     pub position: Position,
     pub data: Arc<[u8]>,
+}
+
+/// A change to the names of a file in an own directory. The node's cache of names does not last until the writes are saved.
+#[derive(Debug)]
+pub enum NameChange {
+    /// It has got this path, by its creation or a rename.
+    Named(Vec<u8>, Naming),
+    /// It has got this further path.
+    Linked(Vec<u8>),
+    Unlinked {
+        path: Vec<u8>,
+        is_last: bool,
+    },
 }
 
 /// Consecutive writes to one target.
@@ -52,6 +68,12 @@ struct Track {
     path: Vec<u8>,
     /// The unconfirmed changes to the name, and the sequence number of the last.
     naming: Option<(Naming, u64)>,
+    /// Whether home has refused one of those. Its path for the file then never becomes the job's.
+    has_lost_name: bool,
+    /// The paths of the hard links that the job has made.
+    links: Vec<Vec<u8>>,
+    is_removed: bool,
+    resized_at: Option<u64>,
     writes: VecDeque<Write>,
     /// The expected offset of the next write that has none.
     end: Option<u64>,
@@ -84,19 +106,25 @@ impl Track {
         self.closed_ms.map_or(Progress::Open, |_| self.interruption)
     }
 
+    /// Returns whether a change to the name concerns any writes that are or may be saved.
+    fn has_data(&self) -> bool {
+        !self.writes.is_empty() || self.offered.is_some()
+    }
+
     fn has_writer(&self, pid: Pid) -> bool {
         self.writers.len() > WRITERS_MAX || self.writers.contains(&pid)
     }
 
-    /// Returns a replacement for `offered`, if the job has ended or the file has been closed since.
+    /// Returns a replacement for `offered`, if the job has ended or the file has been closed or removed since.
     fn amend(&mut self, outcomes: &Outcomes) -> Option<Batch> {
         let old = self.offered.take()?;
         let (outcome, progress) = (outcomes.get(&old.job).copied(), Some(self.progress()));
-        let is_news = outcome != old.outcome || progress < old.progress;
+        let is_news = outcome != old.outcome || progress < old.progress || self.is_removed != old.is_removed;
         let description = if is_news {
             Description {
                 outcome,
                 progress,
+                is_removed: self.is_removed,
                 ..old
             }
         } else {
@@ -110,10 +138,12 @@ impl Track {
         })
     }
 
-    /// Returns `None` if there is neither data nor a new name.
+    /// Returns `None` if there is no data, no new size and no new name.
     fn describe(&self, target: Target, overdue: u64, outcomes: &Outcomes) -> Option<Description> {
         let (naming, named_at) = self.naming.clone().unzip();
-        let matters = |write: &&Write| !write.data.is_empty() || Some(write.sequence) == named_at;
+        let matters = |write: &&Write| {
+            !write.data.is_empty() || [named_at, self.resized_at].contains(&Some(write.sequence))
+        };
         let data = self.writes.iter().find(matters)?;
         Some(Description {
             target,
@@ -125,6 +155,8 @@ impl Track {
             outcome: outcomes.get(&self.job).copied(),
             progress: Some(self.progress()),
             naming,
+            is_removed: self.is_removed,
+            resized_at: self.resized_at,
         })
     }
 
@@ -171,17 +203,102 @@ impl Ledger {
         self.next += 1;
     }
 
-    /// Records a creation or rename that the node has answered by itself. The descriptions have no path until home confirms it.
-    pub fn record_naming(&mut self, target: Target, job: Option<Arc<Job>>, naming: Naming) {
-        // An empty write gives the change its place in the order of receipts.
-        let sequence = self.next;
+    /// Records that the node has answered the truncation that it has just [recorded](Self::record).
+    pub fn note_resize(&mut self, target: Target) {
+        let track = self.tracks.entry(target).or_default();
+        track.resized_at = track.writes.back().map(|write| write.sequence);
+    }
+
+    /// Records a change to a file's names that the node has answered by itself.
+    pub fn record_name(&mut self, target: Target, job: Option<Arc<Job>>, change: NameChange) {
+        match change {
+            NameChange::Named(path, naming) => {
+                if let Naming::Renamed(Renamed {
+                    from,
+                    is_directory: true,
+                    ..
+                }) = &naming
+                {
+                    self.move_directory(from, &path);
+                }
+                self.name(target, job, path, naming);
+            }
+            NameChange::Linked(path) => {
+                if let Some(track) = self
+                    .tracks
+                    .get_mut(&target)
+                    .filter(|it| it.links.len() < LINKS_MAX)
+                {
+                    track.links.push(path);
+                }
+            }
+            NameChange::Unlinked { path, is_last } => self.unlink(target, path, is_last),
+        }
+    }
+
+    fn name(&mut self, target: Target, job: Option<Arc<Job>>, path: Vec<u8>, naming: Naming) {
+        // An empty write gives the change its place in the order of receipts. It does not reopen the file.
+        let (sequence, closed_ms) = (self.next, self.tracks.get(&target).and_then(|it| it.closed_ms));
         self.record(target, job, Position::At(0), Arc::default());
 
         let track = self.tracks.entry(target).or_default();
         let earlier = track.naming.take().map(|(earlier, _)| earlier);
         let first_rename = earlier.filter(|it| *it != Naming::Created);
         track.naming = Some((first_rename.unwrap_or(naming), sequence));
-        track.path.clear();
+        track.links.retain(|link| *link != path);
+        (track.path, track.closed_ms) = (path, closed_ms);
+    }
+
+    /// Gives a file another path without a rename of its own, and so without its inode number.
+    fn relocate(&mut self, target: Target, from: Vec<u8>, path: Vec<u8>) {
+        let renamed = Renamed {
+            from,
+            inode_number: 0,
+            is_directory: false,
+        };
+        self.name(target, None, path, Naming::Renamed(renamed));
+    }
+
+    fn move_directory(&mut self, from: &[u8], to: &[u8]) {
+        let below = |path: &[u8]| {
+            let rest = path.strip_prefix(from).filter(|rest| rest.starts_with(b"/"))?;
+            Some([to, rest].concat())
+        };
+
+        let mut moved = Vec::new();
+        for (target, track) in &mut self.tracks {
+            for link in &mut track.links {
+                *link = below(link).unwrap_or_else(|| link.clone());
+            }
+            match below(&track.path) {
+                Some(path) if track.has_data() => moved.push((*target, track.path.clone(), path)),
+                Some(path) => track.path = path,
+                None => {}
+            }
+        }
+        for (target, from, path) in moved {
+            self.relocate(target, from, path);
+        }
+    }
+
+    fn unlink(&mut self, target: Target, path: Vec<u8>, is_last: bool) {
+        let Some(track) = self.tracks.get_mut(&target) else {
+            return;
+        };
+        if let Some(index) = track.links.iter().position(|link| *link == path) {
+            track.links.remove(index);
+            return;
+        }
+        match track.links.pop() {
+            Some(link) if track.has_data() => self.relocate(target, path, link),
+            Some(link) => track.path = link,
+            None => track.is_removed = is_last,
+        }
+    }
+
+    /// Returns whether [`note_writer`](Self::note_writer) needs a path.
+    pub fn lacks_path(&self, target: Target) -> bool {
+        self.tracks.get(&target).is_none_or(|track| track.path.is_empty())
     }
 
     /// Call after [`record`](Self::record). `path` applies until a receipt has one.
@@ -197,9 +314,8 @@ impl Ledger {
 
     /// Names the targets that guests have open. Home describes them in advance, since their first write may come in an outage.
     pub fn set_open(&mut self, open: &BTreeSet<Target>) {
-        self.tracks.retain(|target, track| {
-            !track.writes.is_empty() || track.offered.is_some() || open.contains(target)
-        });
+        self.tracks
+            .retain(|target, track| track.has_data() || open.contains(target));
         for target in open {
             self.tracks.entry(*target).or_default();
         }
@@ -292,13 +408,24 @@ impl Ledger {
         let Some(track) = self.tracks.get_mut(&target) else {
             return;
         };
-        track.naming.take_if(|(_, sequence)| *sequence < through);
+        let mut count = track.count_before(through);
+        let named_at = track.naming.as_ref().map(|(_, sequence)| *sequence);
+        let is_renamed = track
+            .writes
+            .range(..count)
+            .any(|write| Some(write.sequence) == named_at);
+        // Writes that have been saved before need the new name too.
+        let has_loss = receipt.has_loss || is_renamed && track.offered.is_some();
+
+        track.has_lost_name |= has_loss && named_at.is_some();
+        track
+            .naming
+            .take_if(|(_, sequence)| *sequence < through && !track.has_lost_name);
         if !receipt.path.is_empty() && track.naming.is_none() {
             track.path = receipt.path;
         }
-        let mut count = track.count_before(through);
 
-        if receipt.has_loss {
+        if has_loss {
             let description = track.describe(target, self.overdue, &self.outcomes);
             let writes = track.writes.drain(..count).collect();
             // A reader that leaves early, such as `head`, drops a pipe's contents natively too.

@@ -87,12 +87,6 @@ impl Saved {
         }
     }
 
-    /// Returns whether the writes to a file with a new name begin with its creation, and so need no original.
-    pub fn is_whole(&self) -> bool {
-        let first = self.pieces.values().next().map(|piece| piece.position);
-        self.description.naming.is_some() && first == Some(Position::Truncate(0))
-    }
-
     /// Returns the path that the file still has at home if a rename has not arrived.
     pub fn former_path(&self) -> Option<&Path> {
         Some(Path::new(OsStr::from_bytes(&self.renamed()?.from)))
@@ -110,6 +104,8 @@ impl Saved {
             ours.path = later.path;
         }
         ours.naming = later.naming.or(ours.naming.take());
+        ours.is_removed |= later.is_removed;
+        ours.resized_at = ours.resized_at.max(later.resized_at);
     }
 
     fn is_appended_file(&self) -> bool {
@@ -200,8 +196,9 @@ impl Contents {
                 .remove(&target)
                 .unwrap_or_default()
                 .split_off(&description.first);
-            let has_data = pieces.values().any(|piece| piece.bytes > 0);
-            // A file without a path has been removed again.
+            let is_resized = description.resized_at.is_some_and(|it| pieces.contains_key(&it));
+            let has_data = is_resized || pieces.values().any(|piece| piece.bytes > 0);
+            // Before `is_removed`, a file that had been removed again had no path.
             let has_name = description.naming.is_some() && !pieces.is_empty() && !description.path.is_empty();
             let saved = match self
                 .saved
@@ -225,6 +222,7 @@ impl Contents {
             let counts = |(_, piece): &(u64, Piece)| (has_data || has_name) && !is_mark(piece);
             saved.pieces.extend(pieces.into_iter().filter(counts));
         }
+        self.saved.retain(|_, saved| !saved.description.is_removed);
         Ok(())
     }
 }

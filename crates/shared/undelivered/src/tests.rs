@@ -13,7 +13,7 @@ use afield_linux::Pid;
 use crate::copy::{Caveat, complete};
 use crate::directory::{Claim, Directory, expire};
 use crate::format::{Header, Naming, Outcome, Position, Progress, Reader, Renamed};
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, NameChange};
 use crate::now_ms;
 use crate::store::{Contents, Store};
 
@@ -290,10 +290,9 @@ fn a_copy_starts_from_the_renamed_file_under_either_name() {
             is_directory: false,
         };
         ledger.record(FILE, None, Position::At(2), (*b"c").into());
-        ledger.record_naming(FILE, None, Naming::Renamed(renamed));
-        let mut unconfirmed = ledger.unconfirmed(|_| 0);
-        unconfirmed[0].description.path = new.as_os_str().as_encoded_bytes().into();
-        claim.update(unconfirmed).unwrap();
+        let path = new.as_os_str().as_encoded_bytes().into();
+        ledger.record_name(FILE, None, NameChange::Named(path, Naming::Renamed(renamed)));
+        claim.update(ledger.unconfirmed(|_| 0)).unwrap();
         claim.finish().unwrap();
         assert_eq!(recover(&directory, root.path()).unwrap().0, b"abc");
 

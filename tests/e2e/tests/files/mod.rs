@@ -1,5 +1,6 @@
 //! Home's files as guests see them: caching, coherence, writes, locks and mappings (`docs/guarantees.md`).
 
+mod bystanders;
 mod coherence;
 mod coherence_random;
 mod collisions;

@@ -62,8 +62,7 @@ fn jobs_on_two_nodes_exclude_each_other() {
 
 #[test]
 fn other_files_of_an_own_directory_get_no_lease() {
-    // After a stall, home would probe the file for writers, which takes a brief lease.
-    let mut arena = arena(|arena| arena.lengthen_timers("busy-files"));
+    let mut arena = arena(|_| {});
     arena.start_delay(Duration::from_millis(1));
     play(&arena, "bystander", "--stay");
     arena.expect_clean();

@@ -10,6 +10,7 @@ mod partitions;
 mod reconnections;
 mod recovering;
 mod rerun;
+mod saved_files;
 mod slow_links;
 mod spooling;
 mod stale_reads;

@@ -392,6 +392,8 @@ impl Connections {
             .set_mapped_files(&self.configuration.current().mapped_files);
         session.guests.end_on_error(sent);
         session.outages.record_stale_reads_in(&self.options.store);
+        session.writes.save_in(&self.options.store);
+        (session.export.files().names.spares).make_in(self.options.store.join("spares"));
         session.deaths.watch_drains()?;
         readers::start(&session, self.configuration.current().readers.max(1))?;
         let opened = self.opened.send(OpenedSession {

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use afield_link::invalidation::Change;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -147,11 +146,8 @@ impl Coherence {
             self.recheck_search(state, &mark);
         }
         let closed = has(libc::FAN_CLOSE_WRITE) && mark.writers() != Writers::None;
-        if has(libc::FAN_OPEN) && !own && mark.can_lease {
-            mark.note_open(Instant::now());
-            if mark.writers() == Writers::None {
-                opened.entry(key.clone()).or_default().insert(event.pid);
-            }
+        if has(libc::FAN_OPEN) && !own && mark.can_lease && mark.writers() == Writers::None {
+            opened.entry(key.clone()).or_default().insert(event.pid);
         }
 
         // Nodes cache a file with external writers only until the next message, so an open alone needs no

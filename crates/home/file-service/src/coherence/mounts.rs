@@ -210,6 +210,8 @@ pub enum WatchError {
     Disabled,
     /// An fscrypt directory lacks its key, whose arrival changes all names without an event.
     Locked,
+    /// Without leases, home cannot rule out stores to a mapping.
+    NoLeases,
     /// The kernel refused the watch.
     Refused(Errno),
 }
@@ -227,6 +229,9 @@ impl fmt::Display for WatchError {
             Self::MountOption(option) => write!(formatter, "the file system is mounted with {option}"),
             Self::Disabled => formatter.write_str("`files.cache_shared` is false"),
             Self::Locked => formatter.write_str("the directory is encrypted and locked"),
+            Self::NoLeases => formatter.write_str(
+                "the file system has no leases (F_SETLEASE), with which afield checks that no other process is writing to a file",
+            ),
             Self::Refused(Errno::NOSPC) => {
                 formatter.write_str("fs.fanotify.max_user_marks or fs.inotify.max_user_watches is too low")
             }
@@ -241,10 +246,13 @@ impl fmt::Display for WatchError {
 impl std::error::Error for WatchError {}
 
 /// Watches `directory` as the agent would, and returns the name of the mechanism.
-pub fn try_watching(directory: &Path) -> Result<&'static str, WatchError> {
-    let directory = rustix::fs::open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+pub fn try_watching(path: &Path) -> Result<&'static str, WatchError> {
+    let directory = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let on = FileSystem::of(&directory)?;
     on.check_watchable()?;
+    if !on.is_shared() && super::writers::lacks_leases(path) {
+        return Err(WatchError::NoLeases);
+    }
 
     let key = Sources::new(Interface::from_environment())?.add(on, DIRECTORY_MASK, directory.as_fd())?;
     Ok(match (on, key.inotify_watch()) {

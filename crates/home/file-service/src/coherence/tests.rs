@@ -472,7 +472,8 @@ fn own_writers_are_distinguished_from_others() {
     home.make("file2", "");
     let on = FileSystem::of(&open).unwrap();
     let mark = home.session.watch(2, libc::S_IFREG, on, open.as_fd()).unwrap();
-    assert_eq!(home.session.probe_via_writer(&mark, open.as_fd()), Writers::None);
+    home.session.note_creation(&mark);
+    assert_eq!(home.session.writers_beside(&mark, open.as_fd()), Writers::None);
     let storer = test_support::start(
         Command::new("sh")
             .args(["-c", "exec 3>> file; echo; read line"])
@@ -485,11 +486,13 @@ fn own_writers_are_distinguished_from_others() {
     storer.answer();
     home.invalidations();
     assert_ne!(mark.writers(), Writers::None);
-    assert_ne!(home.session.probe_via_writer(&mark, open.as_fd()), Writers::None);
+    assert_ne!(home.session.writers_beside(&mark, open.as_fd()), Writers::None);
     drop(storer.0.stdin.take());
     storer.0.wait().unwrap();
-    home.invalidations();
-    assert_eq!(home.session.probe_via_writer(&mark, open.as_fd()), Writers::None);
+    drop(open);
+    let path = fs::File::open(home.path("file")).unwrap();
+    home.session.probe_before_writing(&mark, path.as_fd());
+    assert_eq!(mark.writers(), Writers::None);
 }
 
 #[test]

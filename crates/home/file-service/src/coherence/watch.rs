@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_linux::Timer;
 use afield_sync::{Mutex, rank};
 
 use super::event::Key;
@@ -17,9 +16,6 @@ const PROBES_MAX: u32 = 8;
 /// The rate-limit period for testing whether a file is open for writing. After `PROBES_MAX` tests, further
 /// ones are skipped until the period ends.
 const PROBE_WINDOW: Duration = Duration::from_secs(5);
-
-/// The time after another process has opened a file during which it is expected to do so again.
-const BUSY_TIME: Timer = Timer::new("busy-files", Duration::from_secs(1), Duration::ZERO);
 
 /// The state of an inode that home watches with fanotify. It includes two cached checks: whether other
 /// processes may write to the file, and whether all guests have search permission on the directory.
@@ -38,8 +34,8 @@ pub struct Mark {
     /// Rate-limit state for testing whether this file is open for writing. A fanotify open event can trigger
     /// such a test. Holds the number of tests in the current period, and the period's start time.
     probes: Mutex<(u32, Option<Instant>)>,
-    /// When another process has last opened the file.
-    opened: Mutex<Option<Instant>>,
+    /// Whether a probe has shown that its file system has no leases.
+    pub(crate) lacks_leases: AtomicBool,
     /// The logical time at which this fanotify mark was added. Home checks that the mark already existed when
     /// it read the inode. A later mark could have missed a change that followed the read.
     number: AtomicU64,
@@ -89,7 +85,7 @@ impl Mark {
             case_insensitive: folds,
             can_lease: askable,
             probes: Mutex::default(),
-            opened: Mutex::default(),
+            lacks_leases: AtomicBool::new(false),
             number: AtomicU64::new(number),
             alive: AtomicBool::new(true),
             is_deleted: AtomicBool::new(false),
@@ -137,18 +133,6 @@ impl Mark {
     pub(super) fn is_throttled(&self) -> bool {
         let asked = self.probes.lock();
         asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
-    }
-
-    /// Records another process's open.
-    pub(crate) fn note_open(&self, now: Instant) {
-        *self.opened.lock() = Some(now);
-    }
-
-    /// Returns whether another process has just opened the file.
-    pub fn is_busy(&self, now: Instant) -> bool {
-        self.opened
-            .lock()
-            .is_some_and(|then| now < then + BUSY_TIME.get())
     }
 
     /// Returns the cached answer to whether other processes may have the file open for writing.

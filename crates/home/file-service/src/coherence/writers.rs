@@ -5,14 +5,20 @@
 //! lease (`F_SETLEASE`), and probes again on each open event. Opens of other users' files, which allow no lease, are
 //! not watched. Probes that must open the file are rate-limited, because they raise open events for other afield daemons.
 //! A search at home opens many files of which the agent has no descriptor. It finds those by name, so that they stay cached.
+//!
+//! A probe takes a read lease, which no reader notices. That cannot tell a guest's writer from another, so home probes before it opens a
+//! file for a guest to write. If another process opens the file after that, it stays uncached until the guests have closed it. A write
+//! lease could tell, but would make a reader's `open` with `O_NONBLOCK` fail, such as tar's.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::event::Key;
@@ -69,10 +75,12 @@ impl Coherence {
         let doubts = mark.writers_generation();
 
         // Probing through an already open descriptor raises no event.
-        let mut writers = probe.map_or(Writers::Unknown, |probe| self.probe_with_reader(probe.as_fd()));
+        let mut writers = probe.map_or(Writers::Unknown, |probe| {
+            self.probe_with_reader(mark, probe.as_fd())
+        });
         let asked = probe.is_some()
             || with_descriptor(state, &mark.key, &mut |table, inode| {
-                table.with_reader(inode, &mut |file| writers = self.probe_with_reader(file))
+                table.with_reader(inode, &mut |file| writers = self.probe_with_reader(mark, file))
             });
 
         if !asked {
@@ -100,7 +108,7 @@ impl Coherence {
         }
         match open_for_probe(file) {
             Ok(open) => (
-                self.probe_with_reader(open.as_fd()),
+                self.probe_with_reader(mark, open.as_fd()),
                 mark.key.inotify_watch().map(|_| open),
             ),
             Err(errno) => (assume_writers(errno), None),
@@ -108,12 +116,15 @@ impl Coherence {
     }
 
     /// Determines whether a file is open for writing, using an existing read-only descriptor.
-    fn probe_with_reader(&self, open: BorrowedFd<'_>) -> Writers {
+    fn probe_with_reader(&self, mark: &Mark, open: BorrowedFd<'_>) -> Writers {
         match self.has_no_writers(open, false) {
             Ok(true) => Writers::None,
             Ok(false) => Writers::Some,
             Err(Errno::ACCESS) => foreign_files::writers(open),
-            Err(errno) => assume_writers(errno),
+            Err(errno) => {
+                mark.lacks_leases.store(errno == Errno::INVAL, Ordering::Relaxed);
+                assume_writers(errno)
+            }
         }
     }
 
@@ -163,23 +174,37 @@ impl Subscription {
     /// Tests whether other processes have a watched file open for writing, unless the answer is cached.
     /// `file` is already open read-only, so the test raises no fanotify event.
     pub fn probe_via_reader(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
+        self.resolve_writers(mark, || self.coherence.probe_with_reader(mark, file))
     }
 
-    /// Tests whether any process other than this node's guests may be writing to a file. `file` is the
+    /// Like [`probe_writers`](Self::probe_writers), just before home opens the file for a guest to write.
+    pub fn probe_before_writing(&self, mark: &Mark, file: BorrowedFd<'_>) {
+        // The last writer may have been a guest too.
+        if mark.has_known_writer() {
+            self.coherence.drain(&mut self.coherence.lock());
+        }
+        self.probe_writers(mark, file);
+    }
+
+    /// Returns whether any process other than this node's guests may be writing to a file. `file` is the
     /// descriptor through which home writes for those guests.
     ///
-    /// The test tries to take a write lease (`F_SETLEASE`), so it cannot tell other readers from writers.
-    pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        let known = mark.writers();
-        if known == Writers::None {
-            return known;
-        }
+    /// Only a lasting lease for their locks adds to what is known.
+    pub fn writers_beside(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let doubts = mark.writers_generation();
-        if self.coherence.has_no_writers(file, true) == Ok(true) {
+        if mark.writers() != Writers::None && crate::files::lock_memory::unless_leased(file, || ()).is_none()
+        {
             self.set_writers(mark, Writers::None, doubts);
         }
         mark.writers()
+    }
+
+    /// Records that a file which home has just created has no other writers. A process that
+    /// has opened it in the microseconds since then goes unnoticed until it calls `write` or closes the file.
+    pub fn note_creation(&self, mark: &Mark) {
+        if mark.can_lease && mark.writers() == Writers::Unknown {
+            self.set_writers(mark, Writers::None, 0);
+        }
     }
 
     /// Records that a file may have gained a writer without being opened, and invalidates it on all nodes.
@@ -214,7 +239,8 @@ pub(crate) fn has_writer(session: Option<&Subscription>, file: BorrowedFd<'_>) -
     Some(!has_no_writers(session, open.as_fd(), false).ok()?)
 }
 
-/// Tests an open file for writers with a lease. If the file `is_writable`, any other open file counts as a writer.
+/// Tests an open file for writers with a lease. If the file `is_writable`, any other open file counts as a writer, and the
+/// lease disturbs readers, so the file must have no name.
 pub(crate) fn has_no_writers(
     session: Option<&Subscription>,
     file: BorrowedFd<'_>,
@@ -227,6 +253,24 @@ pub(crate) fn has_no_writers(
             sys::has_no_writers(file, is_writable)
         }
     }
+}
+
+/// Returns whether the file system of `directory` is known to have no leases. Only a regular file can show that.
+pub(super) fn lacks_leases(directory: &Path) -> bool {
+    let open = |path: &Path, flags| rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::RUSR).ok();
+    let probe = |file: OwnedFd| match has_no_writers(None, file.as_fd(), false) {
+        // It belongs to another user.
+        Err(Errno::ACCESS) => None,
+        result => Some(result == Err(Errno::INVAL)),
+    };
+
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
+    files
+        .find_map(|file| probe(open(&file.path(), OFlags::NONBLOCK | OFlags::NOFOLLOW)?))
+        // Watchers of the directory see this one.
+        .or_else(|| probe(open(directory, OFlags::TMPFILE | OFlags::WRONLY)?))
+        .unwrap_or(false)
 }
 
 /// Returns true if another process may be changing the watched file through `mmap`. Such writes raise no

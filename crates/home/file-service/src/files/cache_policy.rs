@@ -25,7 +25,9 @@ use super::inodes::{DEPTH_MAX, Inode, PathDescriptor};
 use super::open::OpenFile;
 use super::{Result, Tree, shared};
 use crate::chain::File;
-use crate::coherence::{self, Candidate, Coherence, KernelFile, LogPosition, Mark, WatchError, Writers};
+use crate::coherence::{
+    self, Candidate, Coherence, ForeignChange, KernelFile, LogPosition, Mark, WatchError, Writers,
+};
 
 /// Returns a FUSE cache timeout in seconds: unlimited if `holds` is set, otherwise zero. Set `holds` only if
 /// home will invalidate the node's cached reply when it becomes stale.
@@ -138,7 +140,7 @@ impl CachePolicy {
                 .is_ok_and(|inode| inode.is_unwatchable() || inode.kernel_file().is_some())
     }
 
-    /// If `inode` is a directory of ordinary files that cannot be watched, returns the root of its file system and
+    /// If `inode` is in a tree of ordinary files that cannot be cached, returns the root of its file system and
     /// the reason.
     pub fn uncacheable_tree(&self, inode: u64) -> Option<(PathBuf, WatchError)> {
         let inode = self.tree.inodes.get(inode).ok()?;
@@ -318,10 +320,6 @@ impl CachePolicy {
             return false;
         };
 
-        // A writer's probe would make a nonblocking `open` at home fail, so it waits until others stop opening the file.
-        if file.writes() && mark.is_busy(Instant::now()) {
-            return mark.writers() == Writers::None;
-        }
         self.writers(&mark, file.as_fd(), file.writes()) == Writers::None
     }
 
@@ -332,9 +330,35 @@ impl CachePolicy {
         };
 
         self.tree.credentials.as_service(|| match is_writable {
-            true => session.probe_via_writer(mark, open),
+            true => session.writers_beside(mark, open),
             false => session.probe_via_reader(mark, open),
         })
+    }
+
+    /// Tests for other writers while that is possible: before home opens `inode` for a guest to write. `file` is its
+    /// `O_PATH` descriptor.
+    pub(super) fn prepare_writing(&self, inode: &Arc<Inode>, file: BorrowedFd<'_>) {
+        if let (Some(session), Some(mark)) = (&self.session, self.watched(inode, None))
+            && mark.writers() != Writers::None
+        {
+            self.tree
+                .credentials
+                .as_service(|| session.probe_before_writing(&mark, file));
+        }
+    }
+
+    /// Records that home has just created `inode`, which therefore has no other writers.
+    pub(super) fn note_creation(&self, inode: &Arc<Inode>) {
+        if let (Some(session), Some(mark)) = (&self.session, self.watched(inode, None)) {
+            session.note_creation(&mark);
+        }
+    }
+
+    /// Returns whether another process may have changed the data of `inode` without the node's knowledge.
+    pub fn has_unseen_change(&self, inode: u64) -> bool {
+        let changes = [ForeignChange::Data(inode), ForeignChange::Unknown];
+        (self.session.as_ref())
+            .is_some_and(|session| session.has_missed(true) && changes.iter().any(|it| session.missed(it).is_some()))
     }
 
     /// Returns a sequence number that separates existing fanotify watches from later ones. Call before
@@ -504,6 +528,14 @@ impl CachePolicy {
             };
             if let Err(errno) = self.tree.credentials.as_service(settle) {
                 debug!(inode.id, "not cached: cannot test for writers: {errno}");
+            }
+        }
+        if mark.lacks_leases.load(Ordering::Relaxed) && mark.kernel_file.is_none() {
+            let directory = inode
+                .parent()
+                .and_then(|parent| self.tree.inodes.get(parent).ok());
+            for inode in directory.iter().chain([inode]) {
+                inode.watch().failure = Some(WatchError::NoLeases);
             }
         }
 

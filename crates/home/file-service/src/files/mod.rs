@@ -137,6 +137,7 @@ pub use names::Names;
 pub use open::{Offer, OpenFiles, formats_for_node};
 use post_op::PostOp;
 pub use rest::ReleasedFiles;
+pub use spares::SpareInodes;
 pub use sys::ofd_lock;
 pub use tree::{Occupancy, ShownFile, Tree};
 pub use working_directory::{StartPaths, WorkingDirectoryPin};

@@ -47,7 +47,7 @@ pub struct Names {
     pub starts: StartPaths,
     /// Temporary names of unlinked files.
     pub aliases: Aliases,
-    pub(super) spares: SpareInodes,
+    pub spares: SpareInodes,
     placeholders: cgroup::Placeholders,
     /// A counter for dummy inode numbers. One is needed when a guest creates a file and another process
     /// removes it before home can build the FUSE reply.

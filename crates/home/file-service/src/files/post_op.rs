@@ -202,12 +202,7 @@ impl PostOp<'_> {
             return Vec::new();
         }
 
-        let spares = (0..wanted).map_while(|_| {
-            let spare = self.spares.make(self.tree, directory);
-            spare
-                .inspect_err(|errno| tracing::debug!(directory, "no spare inode: {errno}"))
-                .ok()
-        });
+        let spares = self.spares.make(self.tree, directory, wanted).into_iter();
         spares.map(|stat| self.record(directory, &stat, SPARE)).collect()
     }
 

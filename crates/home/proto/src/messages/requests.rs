@@ -223,8 +223,6 @@ pub struct RunRequest {
 pub struct Holdings {
     /// The canonical paths of the directories and files that the user has named. They need not exist.
     pub directories: Vec<OsString>,
-    /// Where its data is saved if another process changes them at the same time.
-    pub store: OsString,
 }
 
 /// A reply from the agent to a client's request.

@@ -4,7 +4,7 @@
 //! with holes between them. `index` lists the original paths.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -89,6 +89,22 @@ impl BackupStore {
         let (directory, index) = self.open()?;
         writeln!(index, "{name}\t{}", shown(original))?;
         Ok(directory.join(name))
+    }
+
+    /// Replaces the index. Each entry has the place of some data, and the path that it belongs to.
+    pub(crate) fn rewrite_index<'a>(
+        &mut self,
+        entries: impl Iterator<Item = (&'a Path, &'a Path)>,
+    ) -> io::Result<()> {
+        let (directory, index) = self.open()?;
+        let mut text = Vec::new();
+        for (place, original) in entries {
+            let place = place.strip_prefix(&directory).unwrap_or(place);
+            writeln!(text, "{}\t{}", shown(place), shown(original))?;
+        }
+        index.rewind()?;
+        index.write_all(&text)?;
+        index.set_len(text.len() as u64)
     }
 
     /// Saves parts of `file` on disk, and returns the pieces that put them back.

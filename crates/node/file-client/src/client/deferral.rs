@@ -42,7 +42,7 @@ use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::{
-    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope,
+    ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope, Subjects,
     assigned_id, is_metadata,
 };
 use afield_link::invalidation::FOREVER_SECONDS;
@@ -446,6 +446,17 @@ impl Deferral<'_, '_> {
         }
     }
 
+    /// Tells home which inode the request renames, and which loses a name.
+    fn name_subjects(&mut self, moved: Option<u64>, unlinked: Option<u64>) {
+        let attributes = |inode| self.known(inode).or_else(|| Some(self.held(inode)?.attributes));
+        let subjects = Subjects {
+            moved: moved.unwrap_or(0),
+            unlinked: unlinked.unwrap_or(0),
+            links: unlinked.and_then(attributes).map_or(0, |it| it.links.into()),
+        };
+        self.body.extend_from_slice(subjects.as_bytes());
+    }
+
     fn set_absent(&mut self, directory: u64, name: &[u8]) {
         let caches = &mut self.client.caches;
         caches.holdings.set_name(directory, name, false);
@@ -464,6 +475,7 @@ impl Deferral<'_, '_> {
         // Even a file that the job has made may be a token that it has put back, and that another process has taken since.
         let last = self.client.caches.attributes.last_known(inode);
         self.claim(CLAIMS_NAME, last.is_none_or(|it| is_empty_file(&it)) && is_file);
+        self.name_subjects(None, Some(inode));
         self.commit(None)?;
         if let (true, Holder::Job(job)) = (is_token, self.holder) {
             self.client
@@ -506,6 +518,7 @@ impl Deferral<'_, '_> {
         }
 
         let (moved, before) = (self.known(inode), replaced.and_then(|other| self.known(other)));
+        self.name_subjects(Some(inode), replaced);
         self.claim(CLAIMS_NAME, !self.has_made(inode));
         self.claim(
             CLAIMS_NEW_NAME,

@@ -78,6 +78,10 @@ impl Fencing {
         self.fence.mappers(inode)
     }
 
+    pub(crate) fn own_sizes(&self) -> HashMap<u64, u64> {
+        self.fence.own_sizes()
+    }
+
     /// Counts a change to `inode` as the progress of a drain.
     pub(crate) fn note_change(&self, pid: Pid, inode: u64) {
         match pid {

@@ -102,8 +102,10 @@ impl FileRequests {
             .update_validity(&request.payload, validity);
         self.guests.serving().finish();
 
+        // A collision must end the job before the writes that the node has spooled behind this one are executed.
+        let checked = self.writes.check_file(&request.payload, reply);
         self.writes.spool().finish(&request.payload, reply);
-        self.writes.check_file(&request.payload, reply)?;
+        checked?;
         count_file(self.guests.deputies(), self.export.files(), &request, reply);
         let job = self
             .reports
@@ -244,7 +246,7 @@ fn report_uncacheable(notices: &Notices, files: &FileService, request: &[u8]) ->
     // Merely listing the directory that contains the mount point is no use of the tree.
     let is_use = matches!(
         Opcode::from_wire(header.opcode),
-        Some(Opcode::Lookup | Opcode::OpenDirectory)
+        Some(Opcode::Lookup | Opcode::Open | Opcode::OpenDirectory)
     );
     let Some((root, why)) = is_use
         .then(|| files.cache.uncacheable_tree(header.inode))

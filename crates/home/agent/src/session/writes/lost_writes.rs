@@ -20,6 +20,7 @@ use afield_abi::fuse::{
     Opcode, ReplyHeader, RequestHeader, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_coordination::events::Kind;
+use afield_link::deferred::{Subjects, assigned_id, is_deferred, is_delegated};
 use afield_linux::{Errno, Pid};
 use afield_proto::text::strip_os_error_codes;
 use afield_rerun::salvage::Salvage;
@@ -60,21 +61,25 @@ impl Writes {
         all.push_front((guests.map(|deputy| deputy.pid).chain([job]).collect(), salvage));
     }
 
-    /// Saves the data in a request that home has not executed, if the writes of guest `pid` are being saved. Returns
-    /// whether it has.
-    fn salvage(&self, pid: Pid, request: &[u8]) -> bool {
-        let mut all = self.salvages.lock();
+    /// Saves the change in a request that home has not executed, if the writes of guest `pid` are being saved. Returns
+    /// whether the node may forget it. The request `is_cause` if it has ended the job.
+    fn salvage(&self, header: &RequestHeader, request: &[u8], is_cause: bool) -> bool {
+        let (pid, mut all) = (header.pid, self.salvages.lock());
         // A child that was forked after the failure is in no list.
         let is_late_child =
             || self.deaths.fencing().is_fenced(pid) && self.guests.deputies().get(pid).is_none();
-        let index = all.iter().position(|(guests, _)| guests.contains(&pid));
+        // The kernel does not say whose stores it writes back.
+        let index = all.iter().position(|(guests, salvage)| {
+            guests.contains(&pid) || pid == Pid::NONE && salvage.has(header.inode)
+        });
         let index = index.or_else(|| (!all.is_empty() && is_late_child()).then_some(0));
         let Some((_, salvage)) = index.and_then(|index| all.get_mut(index)) else {
             return false;
         };
 
-        let Err(error) = salvage.add(&self.export.files().tree, request) else {
-            return true;
+        let error = match salvage.add(self.export.files(), request, is_cause) {
+            Ok(is_saved) => return is_saved,
+            Err(error) => error,
         };
         drop(all);
         let text =
@@ -133,15 +138,22 @@ impl Writes {
         let errno = ReplyHeader::read_from_prefix(reply)
             .map_or(Errno::SUCCESS, |(reply, _)| Errno::from_raw(-reply.error));
         let failure = self.export.files().deferral.failure(request, reply);
-        if let Some(text) = &failure {
-            self.deferred_request_failed(header.pid, text);
+        let is_cause = failure.is_some() && !self.deaths.fencing().is_fenced(header.pid);
+        match &failure {
+            // A build step can simply run again.
+            Some(text) if is_deferred(&header) && !is_delegated(&header) && !self.holds_files(header.pid) => {
+                self.end_job(header.pid, text)
+            }
+            Some(text) => self.deferred_request_failed(header.pid, text),
+            None => {}
         }
-        let is_lost = (failure.is_some() || errno != Errno::SUCCESS) && !self.salvage(header.pid, request);
+        let is_lost =
+            (failure.is_some() || errno != Errno::SUCCESS) && !self.salvage(&header, request, is_cause);
         if let (Some(syncer), Errno::SUCCESS) = (&self.receipts.syncer, errno) {
             syncer.note_names(&self.export.files().tree, request);
         }
-        if opcode == Opcode::Write && is_lost && is_behind(opcode, request) {
-            self.receipts.note_loss(header.inode);
+        if is_lost && let Some(inode) = answered_change(&header, opcode, request) {
+            self.receipts.note_loss(inode);
         }
         if failure.is_some() {
             return Ok(());
@@ -169,32 +181,44 @@ impl Writes {
         Ok(())
     }
 
-    /// Ends the job of guest `pid`. If it holds files, begins to save what the node has yet to send of them.
+    /// Returns whether guest `pid` works for a job with own directories.
+    fn holds_files(&self, pid: Pid) -> bool {
+        self.guests.deputy(pid).is_some_and(|deputy| {
+            let served = served_jobs(&deputy, || self.guests.all_deputies());
+            let mut jobs = served.iter().flatten().chain([&deputy.job_record]);
+            jobs.any(|job| named_trees(job).is_some())
+        })
+    }
+
+    /// Ends the job of guest `pid`, and begins to save the changes that the node has yet to send.
     pub(crate) fn deferred_request_failed(&self, pid: Pid, text: &str) {
-        let deputy = self
-            .guests
-            .deputy(pid)
-            .filter(|_| !self.deaths.fencing().is_fenced(pid));
-        let served = (deputy.as_ref()).and_then(|it| served_jobs(it, || self.guests.all_deputies()));
-        let Some((job, holdings)) = deputy.as_ref().and_then(|it| {
-            let mut jobs = served.iter().flatten().chain([&it.job_record]);
-            Some((it.job, jobs.find_map(|job| named_trees(job))?))
-        }) else {
+        // The store is not encrypted.
+        let may_save = !self.deaths.fencing().is_fenced(pid) && self.export.view().encrypt.is_empty();
+        let deputy = self.guests.deputy(pid).filter(|_| may_save);
+        let Some((job, store)) = deputy.map(|it| it.job).zip(self.store.get()) else {
             return self.end_job(pid, text);
         };
 
-        let store = Path::new(&holdings.store);
-        let saved = match Salvage::new(store.to_owned()) {
+        let sizes = self.deaths.fencing().own_sizes();
+        let saved = match Salvage::new(store.to_owned(), sizes, self.receipts.keeps_writes) {
             Ok(salvage) => {
                 let saved = format!("is saved in {:?}", salvage.directory().unwrap_or(store));
                 self.add_salvage(job, salvage);
                 saved
             }
+            Err(error) if self.receipts.keeps_writes => {
+                tracing::debug!("the node keeps the writes of job {job}: {error}");
+                "is kept: see `afield recover`".to_owned()
+            }
             Err(error) => strip_os_error_codes(&format!("is lost: {error}")),
         };
-        let advice = format!(
-            ". What it has written since {saved}. Run the job again. If both keep using that name, do not name it or its directory in `--own` or the setting `own`"
-        );
+        let remedy = match self.holds_files(pid) {
+            true => {
+                ". If both keep using that name, do not name it or its directory in `--own` or the setting `own`"
+            }
+            false => "",
+        };
+        let advice = format!(". What it has written since {saved}. Run the job again{remedy}");
         self.end_job_with(pid, text, &advice);
     }
 
@@ -281,6 +305,21 @@ pub(crate) fn is_behind(opcode: Opcode, request: &[u8]) -> bool {
             body(request).is_some_and(|set: SetAttributesRequest| set.valid & set_flag::BEHIND != 0)
         }
         _ => false,
+    }
+}
+
+/// Returns the file whose data or name a request changes, if the node has answered that by itself.
+fn answered_change(header: &RequestHeader, opcode: Opcode, request: &[u8]) -> Option<u64> {
+    let resizes = || body(request).is_some_and(|set: SetAttributesRequest| set.valid & set_flag::SIZE != 0);
+    let truncates = || body(request).is_some_and(|flags: i32| flags & libc::O_TRUNC != 0);
+    match opcode {
+        _ if !is_deferred(header) && !is_behind(opcode, request) => None,
+        Opcode::Write => Some(header.inode),
+        Opcode::SetAttributes => resizes().then_some(header.inode),
+        Opcode::Open => truncates().then_some(header.inode),
+        Opcode::Create => Some(assigned_id(header)),
+        Opcode::Rename | Opcode::Rename2 => Subjects::of(header, request).map(|subjects| subjects.moved),
+        _ => None,
     }
 }
 

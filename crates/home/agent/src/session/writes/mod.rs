@@ -11,7 +11,8 @@ mod syncing;
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use afield_linux::Pid;
 use afield_rerun::salvage::Salvage;
@@ -35,6 +36,8 @@ pub(crate) struct Writes {
     writebacks: Mutex<Vec<(Pid, u64)>, rank::DeputyRecord>,
     /// The data of the jobs whose deferred request has failed, each with the job's guests.
     salvages: Mutex<VecDeque<(HashSet<Pid>, Salvage)>, rank::SessionTask>,
+    /// The store of saved bytes.
+    store: OnceLock<PathBuf>,
     link: Arc<NodeLink>,
     export: Arc<Export>,
     guests: Arc<Guests>,
@@ -64,12 +67,18 @@ impl Writes {
             spool: Spool::default(),
             writebacks: Mutex::default(),
             salvages: Mutex::default(),
+            store: OnceLock::new(),
             link: Arc::clone(link),
             export: Arc::clone(export),
             guests: Arc::clone(guests),
             reports: Arc::clone(reports),
             deaths: Arc::clone(deaths),
         })
+    }
+
+    /// Saves the data of failed jobs in `store` from now on.
+    pub fn save_in(&self, store: &Path) {
+        self.store.get_or_init(|| store.to_owned());
     }
 
     /// Call before a FUSE request is executed.

@@ -26,7 +26,7 @@ const HANDLES_MAX: usize = 1 << 14;
 
 #[derive(Debug)]
 pub(crate) struct Receipts {
-    keeps_writes: bool,
+    pub(super) keeps_writes: bool,
     /// The inodes that have lost a write since their last receipt.
     failed: Mutex<HashSet<u64>>,
     /// Set if receipts wait for the disk.

@@ -426,6 +426,9 @@ impl OpenFiles {
         let asked = flags;
         let flags = OFlags::from_bits_retain(flags) & OPEN_FLAGS;
         let shared = self.lock_memory.shareable(inode.id, flags);
+        if flags.contains(OFlags::RDWR) || flags.contains(OFlags::WRONLY) && !flags.contains(OFlags::APPEND) {
+            self.cache.prepare_writing(inode, reached.as_fd());
+        }
         let file = self.cache.open_past_probes(flags, || {
             layers.sharing(shared.as_deref()).open(&reached.file, flags)
         })?;
@@ -559,6 +562,9 @@ impl OpenFiles {
         let inode = self.tree.enter(InodeIdentity::of(&stat), reached.as_fd(), place);
         let pin = inode.pin();
         let reached = self.tree.inodes.cache_descriptor(&inode, reached);
+        if !flags.contains(OFlags::WRONLY | OFlags::APPEND) {
+            self.cache.note_creation(&inode);
+        }
         let opened = self.opened(pin, file, flags, true, None);
 
         let inspect = || {

@@ -551,9 +551,9 @@ fn a_file_that_is_being_read_serves_for_probes() {
     assert!(client.service.tree.inodes.with_reader(inode, &mut |_| {}));
 }
 
-/// Such a probe takes a write lease, during which another process's nonblocking `open` fails.
+/// Such a probe would take a write lease, during which another process's nonblocking `open` fails.
 #[test]
-fn a_writable_file_is_not_probed_while_others_keep_opening_it() {
+fn a_file_is_not_probed_through_a_writer() {
     use crate::coherence::Writers;
 
     let mut client = Client::new();
@@ -561,21 +561,14 @@ fn a_writable_file_is_not_probed_while_others_keep_opening_it() {
     client.service = super::service(&client.home.0, 10_000, Some(&coherence));
     test_support::write(&client.path("file"), "text");
 
-    let (inode, start) = (client.inode("file"), Instant::now());
+    let inode = client.inode("file");
     let handle = client.open(inode, libc::O_RDWR).unwrap().handle;
     let mark = client.service.tree.inodes.get(inode).unwrap().mark().unwrap();
     invalidations(&client);
-    assert!(!mark.is_busy(start), "the agent's own open counts");
+    assert_eq!(mark.writers(), Writers::None, "the agent's own open counts");
 
     run_external(&client, ": < file");
     invalidations(&client);
-    assert!(mark.is_busy(start));
-
-    // Only a probe can show that the node is the sole writer.
-    let (now, hour) = (Instant::now(), Duration::from_secs(3600));
-    for (opened, writers) in [(now + hour, Writers::Some), (now - hour, Writers::None)] {
-        mark.note_open(opened);
-        read_for_node(&client, inode, handle, 0);
-        assert_eq!(mark.writers(), writers);
-    }
+    read_for_node(&client, inode, handle, 0);
+    assert_eq!(mark.writers(), Writers::Some);
 }
