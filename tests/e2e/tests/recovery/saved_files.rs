@@ -76,7 +76,7 @@ fn after_a_full_disk() {
     )
     .unwrap();
     arena.prepare(
-        r#"store=$XDG_STATE_HOME/afield/removed; mkdir -p "$store" d/spares; ln -s "$PWD/d/spares" "$store""#,
+        r#"store=${XDG_STATE_HOME:-$HOME/.local/state}/afield/removed; mkdir -p "$store" d/spares; ln -s "$PWD/d/spares" "$store""#,
     );
     let job = start_job(&arena, "--contain");
     change_unnoticed(&arena, || {

@@ -78,6 +78,11 @@ impl Fencing {
         self.fence.mappers(inode)
     }
 
+    /// Returns whether home has given up on any of `pids`, and the node has yet to confirm its end.
+    pub(crate) fn is_evicting(&self, pids: &HashSet<Pid>) -> bool {
+        !self.fence.evicted().is_disjoint(pids)
+    }
+
     pub(crate) fn own_sizes(&self) -> HashMap<u64, u64> {
         self.fence.own_sizes()
     }

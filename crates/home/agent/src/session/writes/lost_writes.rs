@@ -72,7 +72,12 @@ impl Writes {
         let index = all.iter().position(|(guests, salvage)| {
             guests.contains(&pid) || pid == Pid::NONE && salvage.has(header.inode)
         });
-        let index = index.or_else(|| (!all.is_empty() && is_late_child()).then_some(0));
+        // A job that is killed later has nothing to do with a failure that is over.
+        let ending = || {
+            all.iter()
+                .position(|(guests, _)| self.deaths.fencing().is_evicting(guests))
+        };
+        let index = index.or_else(|| ending().filter(|_| is_late_child()));
         let Some((_, salvage)) = index.and_then(|index| all.get_mut(index)) else {
             return false;
         };
