@@ -1,5 +1,8 @@
 //! The files that a job could not deliver are saved with the contents and names that it has left.
 
+use std::ffi::CString;
+use std::os::unix::fs::MetadataExt;
+
 use afield_e2e::{Arena, Mode, Running, require, script, until};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use rustix::process::{Pid, Signal, kill_process};
@@ -67,14 +70,21 @@ fn after_a_collision() {
 fn after_a_full_disk() {
     let mut arena = arena();
     let disk = arena.work().join("d");
+    let owner = disk.metadata().unwrap();
+    let options = format!(
+        "size=2g,nr_inodes=100k,mode=755,uid={},gid={}",
+        owner.uid(),
+        owner.gid()
+    );
     mount(
         "none",
         &disk,
         "tmpfs",
         MountFlags::empty(),
-        c"size=2g,nr_inodes=100k",
+        &*CString::new(options).unwrap(),
     )
     .unwrap();
+    // Spare inodes must come from the same mount.
     arena.prepare(
         r#"store=${XDG_STATE_HOME:-$HOME/.local/state}/afield/removed; mkdir -p "$store" d/spares; ln -s "$PWD/d/spares" "$store""#,
     );
