@@ -122,6 +122,7 @@ fn contents_of_files() {
                 size,
                 path,
                 info: content_info,
+                is_private: false,
             },
         );
         reply

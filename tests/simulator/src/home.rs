@@ -110,6 +110,7 @@ impl SimulatedAgent {
         let options = Options {
             content_cache,
             speculates: true,
+            has_no_secrets: true,
             ..Options::default()
         };
         let files = FileService::new(root, Some(coherence), Default::default(), options);

@@ -45,11 +45,11 @@ pub enum NodeListCommand {
     },
     /// At home: list your volumes on a node, copy from them, or remove them
     Volumes(NodeVolumes),
-    /// At home: forget a node
+    /// At home: clear a node's cache of your files, and forget the node
     Remove {
         #[arg(help = NAMES)]
         name: String,
-        /// First remove what afield stores there for you; asks about volumes
+        /// Also remove all else that afield stores there for you; asks about volumes
         #[arg(long)]
         purge: bool,
     },

@@ -6,6 +6,8 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use afield_link::contents::PRIVATE_BYTES_MAX;
+
 #[derive(Debug, Default)]
 struct File {
     /// Number of this file's possible writers that have no file handle. An open for writing counts until home
@@ -19,6 +21,8 @@ struct File {
     is_confirmed: bool,
     /// The largest size that the file is known to have had.
     size_max: u64,
+    /// Whether only its owner may read the file, or its mode is unknown.
+    is_private: bool,
 }
 
 /// The files that one home's guests have opened for writing or truncated on this node, by inode.
@@ -55,6 +59,20 @@ impl Writers {
     /// Returns the largest size passed to [`note_size`](Self::note_size) for a file.
     pub fn size_max(&self, inode: u64) -> u64 {
         self.0.get(&inode).map_or(0, |file| file.size_max)
+    }
+
+    /// Records whether only its owner may read a file. Ignores files that no guest has truncated or opened for writing.
+    pub fn set_private(&mut self, inode: u64, is_private: bool) {
+        if let Some(file) = self.0.get_mut(&inode) {
+            file.is_private = is_private;
+        }
+    }
+
+    /// Returns whether what guests write to a file must stay off the disk.
+    pub fn is_small_and_private(&self, inode: u64) -> bool {
+        self.0
+            .get(&inode)
+            .is_some_and(|file| file.is_private && file.size_max <= PRIVATE_BYTES_MAX)
     }
 
     /// Returns whether `handle` is open for writing.

@@ -10,7 +10,8 @@
 //! |---|---|---|
 //! | 0..8 | size | file size in bytes |
 //! | 8 | form | data after the path. 0: none; 1: one hash per chunk; 2: the contents, at most [`INLINE_BYTES_MAX`]; 3: a [`Version`] |
-//! | 9..11 | path | length of the path that follows, where the node may have its own copy of the file; 0: no such path |
+//! | 9 | private | 1 if the node must keep the data off its disk |
+//! | 10..12 | path | length of the path that follows, where the node may have its own copy of the file; 0: no such path |
 //!
 //! If the reply has no hashes, the node asks for those of each [`Segment`] that it reads.
 
@@ -38,6 +39,15 @@ pub const DATA_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum size of file contents sent inline with an open reply.
 pub const INLINE_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum size of a file that stays out of a node's disk cache because only its owner may read it. Keys and tokens are far smaller.
+/// Larger private files are mostly the data and programs of a user whose umask is 077.
+pub const PRIVATE_BYTES_MAX: u64 = 256 << 10;
+
+/// Returns whether only its owner may read a file with this mode.
+pub fn is_private_mode(mode: u32) -> bool {
+    mode & 0o044 == 0
+}
 
 const PATH_BYTES_MAX: usize = 4096;
 
@@ -128,6 +138,8 @@ pub struct Contents<'a> {
     pub path: &'a [u8],
     /// The file's data or the hashes of its chunks, if home sent either.
     pub info: ContentInfo<'a>,
+    /// Whether the node must keep the data off its disk.
+    pub is_private: bool,
 }
 
 impl Contents<'_> {
@@ -147,6 +159,7 @@ impl Contents<'_> {
 struct Head {
     size: U64,
     form: u8,
+    is_private: u8,
     path: U16,
 }
 
@@ -166,6 +179,7 @@ pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     let head = Head {
         size: U64::new(contents.size),
         form,
+        is_private: contents.is_private.into(),
         path: U16::new(path.len() as u16),
     };
     reply.extend_from_slice(head.as_bytes());
@@ -209,6 +223,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
         size,
         path,
         info: content_info,
+        is_private: head.is_private != 0,
     })
 }
 
@@ -253,26 +268,31 @@ mod tests {
                 size: version.size(),
                 path: b"/scratch/x",
                 info: ContentInfo::Direct(&version),
+                is_private: false,
             },
             Contents {
                 size: CHUNK_BYTES as u64 + 1,
                 path: b"/usr/lib/x",
                 info: ContentInfo::Hashes(&hashes),
+                is_private: false,
             },
             Contents {
                 size: 3,
                 path: b"",
                 info: ContentInfo::Inline(b"abc"),
+                is_private: true,
             },
             Contents {
                 size: 0,
                 path: b"",
                 info: ContentInfo::Hashes(&[]),
+                is_private: false,
             },
             Contents {
                 size: FILE_BYTES_MAX,
                 path: b"/x",
                 info: ContentInfo::Nothing,
+                is_private: false,
             },
         ] {
             let mut reply = Vec::new();
@@ -299,14 +319,16 @@ mod tests {
             assert!(is_rejected(Contents {
                 size: 1,
                 path,
-                info: content_info
+                info: content_info,
+                is_private: false,
             }));
         }
         let path = b"";
         assert!(is_rejected(Contents {
             size: u64::MAX,
             path,
-            info: content_info
+            info: content_info,
+            is_private: false,
         }));
         // The hash count differs from the chunk count.
         let hashes = [hash(b"")];
@@ -315,7 +337,8 @@ mod tests {
             assert!(is_rejected(Contents {
                 size,
                 path,
-                info: content_info
+                info: content_info,
+                is_private: false,
             }));
         }
         let long = vec![7; INLINE_BYTES_MAX + 1];
@@ -323,12 +346,14 @@ mod tests {
         assert!(is_rejected(Contents {
             size,
             path,
-            info: ContentInfo::Inline(&long)
+            info: ContentInfo::Inline(&long),
+            is_private: true,
         }));
         assert!(is_rejected(Contents {
             size: 2,
             path,
-            info: ContentInfo::Inline(b"abc")
+            info: ContentInfo::Inline(b"abc"),
+            is_private: true,
         }));
     }
 

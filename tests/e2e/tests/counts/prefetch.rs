@@ -98,7 +98,7 @@ fn cold(arena: &mut Arena) {
 /// A program that needs many times the budget waits once for each budget's worth of replies.
 fn long_trace(arena: &mut Arena) {
     arena.start_node();
-    // No other rule predicts hidden files in hidden directories.
+    // No other rule predicts hidden files in hidden directories. The second run gets their hashes.
     arena.prepare("mkdir .{1..100}; for d in .{1..100}; do echo text > $d/.file; done");
     // The second `cat` is executed without a request to home, as a compiler is after a check of its version.
     let program = ["bash", "-ec", "cat /dev/null; cat .{1..100}/.file > /dev/null"];
@@ -111,9 +111,8 @@ fn long_trace(arena: &mut Arena) {
 /// A new node fetches a program's recorded reads in bulk, even if they exceed its limit on data in flight.
 fn large_trace(arena: &mut Arena) {
     arena.start_node();
-    arena.prepare("head -c 64M /dev/urandom > large");
-    let script =
-        "import os; f = os.open('large', 0); [os.pread(f, 1 << 16, n * 7 % 1024 << 16) for n in range(1024)]";
+    arena.prepare("mkdir site-packages; head -c 64M /dev/urandom > site-packages/large");
+    let script = "import os; f = os.open('site-packages/large', 0); [os.pread(f, 1 << 16, n * 7 % 1024 << 16) for n in range(1024)]";
     let program = ["python3", "-Sc", script];
     let misses = || count_misses_with(arena, ("AFIELD_FILES_SHORTCUTS_OFF", "chunks-ahead"), &program);
     assert!(misses().0 >= 256);
@@ -175,16 +174,16 @@ fn new_files(arena: &mut Arena) {
 /// end, it reads files that must not have been sent in advance.
 const PACKAGES: &str = r#"
 for p in $(seq 32); do
-    mkdir -p all/p$p/lib/deep all/p$p/etc
+    mkdir -p node_modules/p$p/lib/deep node_modules/p$p/etc
     for f in main.x lib/a.x lib/b.x lib/c.x lib/deep/d.x lib/unused.x etc/.hidden.x etc/private.x etc/notes.y; do
-        echo $p/$f > all/p$p/$f
+        echo $p/$f > node_modules/p$p/$f
     done
-    chmod -R go+rX all/p$p; chmod 600 all/p$p/etc/private.x
+    chmod -R go+rX node_modules/p$p; chmod 600 node_modules/p$p/etc/private.x
 done
-find all -type f -exec touch -m -d 2020-01-01 {} +
+find node_modules -type f -exec touch -m -d 2020-01-01 {} +
 cat > use <<'END'
 set -e
-check() { read -r text < all/p$1; [ $text = $1 ]; }
+check() { read -r text < node_modules/p$1; [ $text = $1 ]; }
 for p in 1 2 3 4; do check $p/main.x; done
 while [ $((p += 1)) -le 32 ]; do
     for f in main.x lib/c.x lib/a.x lib/deep/d.x lib/b.x; do check $p/$f; done
@@ -196,9 +195,16 @@ END
 /// Makes the packages belong to root, so that home cannot use `O_NOATIME`.
 fn give_to_root(arena: &Arena) {
     let mut chown = std::process::Command::new("find");
-    chown
-        .arg(arena.work().join("all"))
-        .args(["!", "-name", "private.x", "-exec", "chown", "0:0", "{}", "+"]);
+    chown.arg(arena.work().join("node_modules")).args([
+        "!",
+        "-name",
+        "private.x",
+        "-exec",
+        "chown",
+        "0:0",
+        "{}",
+        "+",
+    ]);
     assert!(chown.status().expect("find").success());
 }
 
@@ -221,7 +227,7 @@ fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
     arena.start_node();
     arena.prepare(PACKAGES);
     prepare(arena);
-    let all = arena.work().join("all");
+    let all = arena.work().join("node_modules");
     std::thread::sleep(SOON_SETTLED);
     let access_times = || {
         ["p9/lib/unused.x", "p9/lib/deep", "p9"].map(|path| {
@@ -249,16 +255,17 @@ fn package_metadata(arena: &mut Arena) {
     arena.shorten_timer("recent-changes");
     arena.start_node();
     arena.prepare(
-        "for p in all/p{10..59}; do mkdir -p $p $p.info; seq 6000 | tee $p/{1..4}.x > /dev/null; echo text > $p.info/about.x; done
-        chmod -R go+rX all",
+        "for p in node_modules/p{10..59}; do mkdir -p $p $p.info; seq 6000 | tee $p/{1..4}.x > /dev/null; echo text > $p.info/about.x; done
+        chmod -R go+rX node_modules",
     );
     std::thread::sleep(SOON_SETTLED);
     // A file counts as used only if its atime is later than its ctime, which takes a tick of the kernel's clock.
-    arena.prepare("cat all/*/*.x > /dev/null");
+    arena.prepare("cat node_modules/*/*.x > /dev/null");
 
-    let script = "for p in $(seq 50); do read -r text < all/p$((10 + p * 17 % 50)).info/about.x; done";
+    let script =
+        "for p in $(seq 50); do read -r text < node_modules/p$((10 + p * 17 % 50)).info/about.x; done";
     let (_, explained) = count_misses(arena, &["sh", "-ec", script]);
-    let trips = trips_below(&explained, &arena.work().join("all/p"));
+    let trips = trips_below(&explained, &arena.work().join("node_modules/p"));
     assert!(trips <= 16, "{:#}", explained["paths"]);
 }
 

@@ -104,6 +104,21 @@ test ! -s $config
 }
 
 #[test]
+fn removing_a_node_clears_its_cache_or_says_so() {
+    check(
+        r#"
+echo some-text-$$ >data
+says '^The administrator of box can do anything' afield node add box ssh://box --options priority=normal
+afield run --stay --on box cat data; await grep -rqFf data n
+says '^cleared .* node box' afield node remove box; not grep -rqFf data n
+
+printf '[node.gone]\ncommand = ["false"]\n' >$config
+refuses 'node gone is removed, but its cache may still have your files' afield node remove gone; test ! -s $config
+"#,
+    );
+}
+
+#[test]
 fn a_cache_is_shown_limited_cleared_and_purged() {
     check(
         r#"

@@ -3,5 +3,6 @@
 mod agent_rights;
 mod hostile_links;
 mod lending;
+mod secrets;
 mod single_thread;
 mod trust;

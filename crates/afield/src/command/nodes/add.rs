@@ -74,6 +74,18 @@ fn agrees(question: &str, suggestion: bool) -> Result<bool, Failure> {
     })
 }
 
+/// Says what the administrator of `machine` can do, once it is added as `choice` says.
+pub(super) fn trust_notice(choice: &NodeAdd, machine: &str) -> String {
+    match choice.restrict {
+        true => format!(
+            "The administrator of {machine} can read and change your jobs there, and the files that you grant them."
+        ),
+        false => format!(
+            "The administrator of {machine} can do anything that you can do on this machine; `--restrict` limits that."
+        ),
+    }
+}
+
 fn add_one(choice: &NodeAdd, settings: &Settings) -> Result<(), Failure> {
     let (name, file) = (&choice.name, &settings.file.0);
     let is_first = settings.on.source == Source::Default
@@ -106,7 +118,8 @@ fn add_one(choice: &NodeAdd, settings: &Settings) -> Result<(), Failure> {
     } else {
         file
     };
-    output(&format!("added node {name} to {}\n\n", saved_in.display()))?;
+    output(&format!("added node {name} to {}\n", saved_in.display()))?;
+    output(&format!("{}\n\n", trust_notice(choice, name)))?;
     let question = format!("Make {name} the default node, for jobs without `--on`?");
     let is_default = choice.default || is_first && agrees(&question, true)?;
     if is_default {

@@ -117,6 +117,9 @@ pub fn add(choices: &[NodeAdd], settings: &Settings) -> Result<(), Failure> {
     interruptions.allow();
 
     output(&table(choices, &outcomes, &Settings::load(&settings.options)?)?)?;
+    if let Some(choice) = choices.first().filter(|_| !added(&outcomes).is_empty()) {
+        output(&format!("\n{}\n", super::add::trust_notice(choice, "each node")))?;
+    }
     let failed = outcomes.iter().filter(|it| matches!(it, Outcome::Failed(_)));
     match failed.count() {
         0 => output("\nUse them with `afield run --spread COMMAND`.\n"),

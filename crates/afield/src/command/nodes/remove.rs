@@ -22,6 +22,11 @@ pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failu
         cache::purge(settings, &places)
             .map_err(|why| failure!("{why}; the node stays saved, unless you omit --purge"))?;
     }
+    // A machine that is gone for good must still be removable.
+    let cleared = match purges {
+        true => Ok(()),
+        false => cache::clear_for_removal(settings, &places),
+    };
 
     // The key goes first, because the table may hold a restriction.
     if is_trusted && trust::remove(trusted, name)? {
@@ -34,7 +39,12 @@ pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failu
         output("jobs without `--on` now run on the embedded node\n")?;
     }
     if disconnect(settings, &places)? {
-        output("its running jobs continue (see `afield ps`)\n")?;
+        output("its running jobs continue (see `afield ps`), and can put files into its cache again\n")?;
     }
-    Ok(())
+    cleared.map_err(|why| {
+        failure!(
+            "node {name} is removed, but its cache may still have your files: {why}; to delete them, add the node again \
+             and run `afield node clear {name}`"
+        )
+    })
 }

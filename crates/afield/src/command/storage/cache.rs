@@ -1,4 +1,4 @@
-//! Manages what this home stores on its nodes: the cache sizes in `afield nodes`, `node clear`, and `node remove --purge`.
+//! Manages what this home stores on its nodes: the cache sizes in `afield nodes`, `node clear`, and `node remove`.
 //!
 //! `--purge` also removes the key that the first login created, unless it is home's or the account has other
 //! files of afield. It lists what remains, with the reason. In a shared home directory, the copy of afield
@@ -54,6 +54,17 @@ pub fn usage(runtime: &RuntimeDir, node: &NamedNode) -> Option<CacheUsage> {
 pub fn clear(name: &str, settings: &Settings) -> Result<(), Failure> {
     let nodes = settings.places(&[name.to_owned()])?;
     nodes.iter().try_for_each(|node| clear_one(settings, node))
+}
+
+/// Clears the caches of `nodes` as far as possible, and returns the first failure.
+pub fn clear_for_removal(settings: &Settings, nodes: &[NamedNode]) -> Result<(), Failure> {
+    let clear = |node: &NamedNode| match &node.place {
+        // That could wait in a queue, and get another machine than the one that has the files.
+        Place::Shell(shell) if shell.is_request() => Err(failure!("clearing it would need a new allocation")),
+        _ => clear_one(settings, node),
+    };
+    let results = Vec::from_iter(nodes.iter().map(clear));
+    results.into_iter().collect()
 }
 
 fn clear_one(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {

@@ -191,6 +191,10 @@ fn file_options(
     afield_file_service::files::Options {
         content_cache: welcome.caches_contents && is_remote,
         is_cache_warm: welcome.is_cache_warm,
+        // One name can stand for several machines, as with a batch system.
+        node: format!("{} {}", link.name(), welcome.name),
+        read_index: Some(crate::files::checkout::read_index),
+        has_no_secrets: false,
         // A file's real path may lie outside a restricted node's grant.
         sends_paths: welcome.finds_copies && !confinement.view().is_restricted(),
         direct: welcome.direct.clone(),

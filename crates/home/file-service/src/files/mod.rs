@@ -35,6 +35,7 @@
 //! | `shared` | changes by other clients of a shared file system |
 //! | `contents`, `cache_file` | hashes and inline data for the content cache; what outlasts the agent |
 //! | [`prefetch`] | replies sent before they are requested |
+//! | `disclosure` | the files whose contents may be among those, and the ones that stay off a node's disk |
 //! | `free_space` | results of `statfs` that come with an open or a lock |
 //! | `frees` | the space of removed files on a full disk |
 //! | `labels` | SELinux labels of new files |
@@ -61,6 +62,7 @@ mod delegation;
 mod descriptor_budget;
 mod devices;
 mod directory;
+mod disclosure;
 mod free_space;
 mod frees;
 mod hash;
@@ -131,6 +133,7 @@ use decode::{Reply, RequestCursor};
 pub use deferred::Deferral;
 use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
+pub use disclosure::{Index, ReadIndex};
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 pub use names::Names;
@@ -235,6 +238,12 @@ pub struct Options {
     pub content_cache: bool,
     /// That cache may have what an earlier agent has sent.
     pub is_cache_warm: bool,
+    /// Tells the node from others, also for later agents.
+    pub node: String,
+    /// Without this, no file counts as tracked.
+    pub read_index: Option<ReadIndex>,
+    /// Any file may be prefetched and stored. Only for simulations.
+    pub has_no_secrets: bool,
     /// The node may have a copy of any file, and needs its path to find that.
     pub sends_paths: bool,
     /// The node reads large files below these directories from its own mounts.

@@ -365,18 +365,19 @@ impl Client {
         body: &mut [u8],
     ) -> Option<()> {
         let is_new = matches!(opcode, Opcode::Create | Opcode::TemporaryFile);
-        let (inode, body) = match is_new {
+        let (inode, created, body) = match is_new {
             true => EntryReply::mut_from_prefix(body)
-                .map(|(entry, rest)| (entry.inode, rest))
+                .map(|(entry, rest)| (entry.inode, Some(entry.attributes), rest))
                 .ok()?,
-            false => (inode, body),
+            false => (inode, None, body),
         };
         let (open, _) = OpenReply::mut_from_prefix(body).ok()?;
         let flags = open.open_flags;
         let has = |flag: u32| flags & flag != 0;
 
         if let Some(contents) = self.contents.as_mut().filter(|_| !how.is_read_only) {
-            contents.opened_for_writing(inode, open, is_new);
+            let known = created.or_else(|| self.caches.attributes.for_page_cache(inode, self.now));
+            contents.opened_for_writing(inode, open, is_new, known.map(|file| file.mode));
             if is_new && !self.caches.written.has(inode) {
                 self.caches.written.collect(inode);
             }

@@ -9,6 +9,7 @@ use afield_abi::fuse::{
     Opcode, OpenReply, OpenRequest, ReleaseRequest, SetAttributesRequest, WriteRequest, open_reply_flag,
     set_flag,
 };
+use afield_link::contents::is_private_mode;
 use zerocopy::FromBytes;
 
 use super::Contents;
@@ -65,6 +66,11 @@ impl Contents {
                 {
                     self.begin_change(inode);
                 }
+                if let Ok(set) = request.record::<SetAttributesRequest>()
+                    && set.valid & set_flag::MODE != 0
+                {
+                    self.writers.set_private(inode, is_private_mode(set.mode));
+                }
             }
             Opcode::Write => {
                 if let Ok((write, data)) = WriteRequest::read_from_prefix(request.body()) {
@@ -90,7 +96,7 @@ impl Contents {
             _ => {}
         }
 
-        if !self.is_storable {
+        if !self.is_storable || self.writers.is_small_and_private(inode) {
             for chunk in noted.chunks.drain(..) {
                 let (hash, data) = chunk.to_chunk();
                 self.pool.add(hash, data);
@@ -108,12 +114,13 @@ impl Contents {
         self.changed(inode);
     }
 
-    /// Records that home has opened `inode` for writing.
-    pub fn opened_for_writing(&mut self, inode: u64, open: &OpenReply, is_new: bool) {
+    /// Records that home has opened `inode` for writing. `mode` is the file's, if the node knows it.
+    pub fn opened_for_writing(&mut self, inode: u64, open: &OpenReply, is_new: bool, mode: Option<u32>) {
         self.is_storable |= open.open_flags & open_reply_flag::STORE_WRITES != 0;
         if is_new {
             self.begin_change(inode);
         }
+        self.writers.set_private(inode, mode.is_none_or(is_private_mode));
         // A retained file's data can reach home after its last close, so home's hashes are never current.
         if open.open_flags & open_reply_flag::RETAIN == 0 {
             self.writers.opened(inode, open.handle);

@@ -101,6 +101,7 @@ impl Manifest {
         };
         !self.is_unconfirmed
             && self.version.size == announced.size
+            && self.version.is_private == announced.is_private
             && match announced.info {
                 ContentInfo::Nothing => self.direct.is_none(),
                 ContentInfo::Direct(version) => self.direct.as_ref().is_some_and(|file| file.covers(version)),

@@ -7,7 +7,8 @@
 //!
 //! While a guest has a file open for writing, all reads of the file go to home, because the hashes may be stale. The
 //! `changes` module caches the written data. Of a file over 256 MiB that is not a program, neither small
-//! scattered reads nor the written data are cached.
+//! scattered reads nor the written data are cached. A small file that only its owner may read is cached in memory alone: home marks
+//! those that guests read, and the node goes by the mode of those that they write.
 //!
 //! This module does its own read-ahead, because an unprivileged user cannot enlarge the kernel's. The window grows
 //! from 256 KiB to 8 MiB, or less on a slow link. Reading the disk and hashing are [tasks](Load) for other threads.
@@ -78,6 +79,8 @@ pub(crate) struct Version {
     inode: u64,
     number: u64,
     size: u64,
+    /// Whether its chunks stay in memory.
+    is_private: bool,
 }
 
 /// A guest's read of a file whose contents can be cached.
@@ -255,6 +258,7 @@ impl Contents {
             inode,
             number: self.version_last,
             size: told.size,
+            is_private: told.is_private,
         };
         let mut file = Manifest::new(version, told);
         let mut chunks = Chunks::new();
@@ -266,7 +270,7 @@ impl Contents {
                 let (hash, data) = (hash(whole), Arc::from(whole));
                 file.set_hashes(&[hash]);
                 self.pool.add(hash, Arc::clone(&data));
-                chunks.extend((!whole.is_empty()).then_some((hash, data)));
+                chunks.extend((!whole.is_empty() && !told.is_private).then_some((hash, data)));
             }
         }
 
@@ -283,9 +287,8 @@ impl Contents {
         }
 
         let size_only = contents::Contents {
-            size: told.size,
-            path: told.path,
             info: ContentInfo::Nothing,
+            ..*told
         };
         self.opened(inode, &size_only, Some(requested_at));
         if let Some(file) = self.files.get_mut(&inode) {
@@ -607,7 +610,9 @@ impl Contents {
         }
 
         let count = chunks.len();
-        if file.is_some_and(|file| file.is_installed || file.exceeds(self.cache_bytes)) {
+        if digest.fetch.version.is_private
+            || file.is_some_and(|file| file.is_installed || file.exceeds(self.cache_bytes))
+        {
             chunks.clear();
         }
         self.complete(&digest.fetch);

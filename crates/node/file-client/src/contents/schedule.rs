@@ -152,6 +152,7 @@ mod tests {
             inode: inode.into(),
             number: 1,
             size: u64::MAX,
+            is_private: false,
         };
         Fetch { version, pieces }
     }

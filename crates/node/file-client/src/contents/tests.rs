@@ -9,6 +9,7 @@ fn version(size: u64) -> Version {
         inode: 2,
         number: 1,
         size,
+        is_private: false,
     }
 }
 
@@ -42,7 +43,15 @@ fn body(reply: &[u8]) -> &[u8] {
 
 fn manifest(size: u64) -> Manifest {
     let (path, info) = (&[][..], ContentInfo::Nothing);
-    Manifest::new(version(size), &contents::Contents { size, path, info })
+    Manifest::new(
+        version(size),
+        &contents::Contents {
+            size,
+            path,
+            info,
+            is_private: false,
+        },
+    )
 }
 
 #[test]
@@ -158,7 +167,13 @@ fn with_large_file(size: u64) -> Contents {
         cache_bytes: 2 << 30,
         ..Contents::default()
     };
-    cache.opened(2, &contents::Contents { size, path, info }, None);
+    let told = contents::Contents {
+        size,
+        path,
+        info,
+        is_private: false,
+    };
+    cache.opened(2, &told, None);
     cache
 }
 

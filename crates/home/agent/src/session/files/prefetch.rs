@@ -87,6 +87,9 @@ impl Prefetch {
     /// program's path.
     pub(crate) fn for_spawn(&self, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {
         self.transfers.set_starter(spawn.pid);
+        let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
+        self.prefetcher.note_job(directory);
+
         let mut executed = ProgramTracker::default();
         let send = |answers: PrefetchBatch| self.send_batch(&answers);
         self.prefetcher
@@ -95,7 +98,6 @@ impl Prefetch {
             self.prefetcher.prefetch_edits(send)?;
         }
 
-        let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
         self.prefetcher
             .prefetch_worktree(|| checkout::containing(directory), send)?;
 

@@ -28,9 +28,11 @@ use afield_link::contents::{
 use rustix::fs::{OFlags, Statx};
 use tracing::debug;
 
-use self::table::{Hashes, Stamp, table};
+use self::table::Hashes;
+pub(super) use self::table::{Stamp, table};
 pub use self::table::{load_hashes, save_hashes};
 use super::decode::Reply;
+use super::disclosure::Disclosure;
 use super::inodes::{Inode, stat_descriptor};
 use super::lock_memory::open_unleased;
 use super::open::OpenFile;
@@ -158,7 +160,7 @@ fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
 }
 
 /// Returns whether a file starts with one of the [`TOOLCHAIN_SIGNATURES`], and is no core dump.
-fn is_toolchain_file(file: BorrowedFd<'_>) -> bool {
+pub(super) fn is_toolchain_file(file: BorrowedFd<'_>) -> bool {
     let quiet = reopen_noatime(file);
     let mut head = [0; 18];
     rustix::io::pread(quiet.as_ref().map_or(file, AsFd::as_fd), &mut head, 0).is_ok()
@@ -200,6 +202,7 @@ enum OwnedContentInfo {
 pub(super) struct ContentHashes {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
+    pub(super) disclosure: Disclosure,
     options: Options,
 }
 
@@ -208,6 +211,7 @@ impl ContentHashes {
         Self {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
+            disclosure: Disclosure::new(tree, &options),
             options,
         }
     }
@@ -299,13 +303,15 @@ impl ContentHashes {
         }
     }
 
-    /// Appends a file's hashes or contents to a FUSE `OPEN` reply, if the node may cache the file.
+    /// Appends a file's hashes or contents to a FUSE `OPEN` reply, if the node may cache the file. If `hashed` is set, appends at
+    /// most the hashes, and only those of that version.
     pub(super) fn append_contents(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         file: &OpenFile,
         open: &OpenReply,
         node_has_hashes: bool,
+        hashed: Option<Stamp>,
         reply: &mut Reply<'_>,
     ) {
         if !self.describes(file) || open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
@@ -319,6 +325,10 @@ impl ContentHashes {
 
         let Ok(stat) = stat_descriptor(file) else { return };
         let stamp = Stamp::of(&stat);
+        if hashed.is_some_and(|allowed| allowed != stamp) {
+            return;
+        }
+        let is_private = self.disclosure.stays_off_disk(inode, &stat);
         let granted = self.granted_path(file);
         if let Some(path) = &granted
             && let Some(version) = direct_version(&stamp, file, path)
@@ -327,6 +337,7 @@ impl ContentHashes {
                 size: version.size(),
                 path: path.as_os_str().as_bytes(),
                 info: ContentInfo::Direct(&version),
+                is_private,
             };
             return contents::append(reply.buffer(), &contents);
         }
@@ -337,6 +348,11 @@ impl ContentHashes {
         let copy = granted.filter(|_| !inode.is_shared() || stamp.size > DIRECT_BYTES_MIN);
         let owned_info = match node_has_hashes {
             true => OwnedContentInfo::Nothing,
+            false if hashed.is_some() => abbreviated(content_info(&stamp, file), |_| true),
+            // The node has stored no earlier copy, so a hash would cost another wait.
+            false if is_private && stamp.size <= INLINE_BYTES_MAX as u64 => {
+                read_small(&stamp, file).map_or(OwnedContentInfo::Nothing, OwnedContentInfo::Whole)
+            }
             false => abbreviated(content_info(&stamp, file), |hash| {
                 // Each job opens a shared file system's files again, and their attributes are too weak to cache hashes by.
                 let mut table = table();
@@ -360,6 +376,7 @@ impl ContentHashes {
             size: stamp.size,
             path: path.as_ref().map_or(&[], |path| path.as_os_str().as_bytes()),
             info: sent,
+            is_private,
         };
         contents::append(reply.buffer(), &contents);
     }
@@ -395,6 +412,7 @@ fn append_text(file: BorrowedFd<'_>, reply: &mut Reply<'_>) {
             size: text.len() as u64,
             path: &[],
             info: ContentInfo::Inline(&text),
+            is_private: false,
         };
         contents::append(reply.buffer(), &contents);
     }
@@ -412,6 +430,12 @@ fn abbreviated(info: OwnedContentInfo, is_on_node: impl FnOnce(&Hash) -> bool) -
     }
 }
 
+/// Returns a small file's contents, unless its size has changed.
+fn read_small(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Vec<u8>> {
+    let data = read_whole(file, stamp.size as usize).ok()?;
+    (data.len() as u64 == stamp.size).then_some(data)
+}
+
 fn content_info(stamp: &Stamp, file: BorrowedFd<'_>) -> OwnedContentInfo {
     if stamp.size > FILE_BYTES_MAX || stamp.size > DATA_BYTES_MAX && !is_toolchain_file(file) {
         return OwnedContentInfo::Nothing;
@@ -423,12 +447,9 @@ fn content_info(stamp: &Stamp, file: BorrowedFd<'_>) -> OwnedContentInfo {
     if stamp.size <= INLINE_BYTES_MAX as u64 {
         let is_cacheable = stamp.is_settled() && mmap_updates_ctime(file);
         // The file has not been requested recently, so no node is likely to have it.
-        let Ok(data) = read_whole(file, stamp.size as usize) else {
+        let Some(data) = read_small(stamp, file) else {
             return OwnedContentInfo::Nothing;
         };
-        if data.len() as u64 != stamp.size {
-            return OwnedContentInfo::Nothing;
-        }
         if is_cacheable && stamp.is_current(file) {
             table().add(*stamp, 0, [hash(&data)].into());
         }

@@ -25,6 +25,7 @@ use afield_linux::{Limit, proc};
 use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::Statx;
 use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes;
 
 use crate::files::cache_file;
 use crate::files::inodes::{device_of, stat_descriptor};
@@ -56,7 +57,7 @@ const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
 /// Metadata that identifies one version of a file's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct Stamp {
+pub struct Stamp {
     device: u64,
     inode: u64,
     birth: (i64, u32),
@@ -103,6 +104,14 @@ impl Stamp {
         stat_descriptor(file).is_ok_and(|stat| Self::of(&stat) == *self)
     }
 
+    /// Returns the key under which the table records that `node` has received this version.
+    pub fn on_node(&self, node: &str) -> Hash {
+        let times =
+            [self.birth, self.changed, self.modified].map(|(seconds, rest)| [seconds as u64, rest.into()]);
+        let identity = [self.device, self.inode, self.size];
+        hash(&[identity.as_bytes(), times.as_bytes(), node.as_bytes()].concat())
+    }
+
     pub fn segments(&self) -> Range<u64> {
         0..self.size.div_ceil(SEGMENT_BYTES)
     }
@@ -118,7 +127,7 @@ impl Stamp {
     }
 }
 
-pub(super) type Hashes = Arc<[Hash]>;
+pub type Hashes = Arc<[Hash]>;
 
 /// The start of a small file's hash. A collision costs a round trip.
 type Prefix = [u8; 8];
@@ -129,14 +138,15 @@ fn prefix(hash: &Hash) -> Prefix {
 
 /// A bounded cache of chunk hashes, by file version and segment.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub struct Table {
     segments: HashMap<(Stamp, u64), Hashes>,
     /// Oldest first, for eviction.
     order: VecDeque<(Stamp, u64)>,
     hashes: usize,
     /// The recently hashed versions, oldest first. See [`VERSIONS_MAX`].
     recent: VecDeque<(Instant, Stamp)>,
-    /// The small files that this agent has sent whole, and those that earlier agents have.
+    /// The small files that this agent has sent whole, and those that earlier agents have. Both also have the keys of
+    /// [`Stamp::on_node`].
     sent: HashSet<Prefix>,
     sent_earlier: HashSet<Prefix>,
     has_unsaved: bool,
@@ -150,7 +160,7 @@ struct Saved<'a> {
     sent: Vec<Prefix>,
 }
 
-pub(super) fn table() -> MutexGuard<'static, Table> {
+pub fn table() -> MutexGuard<'static, Table> {
     static TABLE: LazyLock<Mutex<Table>> = LazyLock::new(Mutex::default);
     TABLE.lock()
 }
@@ -209,6 +219,10 @@ impl Table {
 
     pub fn was_sent_earlier(&self, hash: &Hash) -> bool {
         self.sent_earlier.contains(&prefix(hash))
+    }
+
+    pub fn was_ever_sent(&self, hash: &Hash) -> bool {
+        self.sent.contains(&prefix(hash)) || self.was_sent_earlier(hash)
     }
 
     pub fn segment(&self, stamp: &Stamp, index: u64) -> Option<Hashes> {

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use super::{DescriptorBudget, InodeIdentity, Result};
 use crate::chain::{self, File, NameMap};
 use crate::coherence::{KernelFile, Mark, WatchError};
+use crate::files::disclosure::Advance;
 use crate::files::lost_names::OtherNames;
 use crate::files::open::{ExecutedVersion, OpenFile};
 use crate::files::own_changes::OwnChanges;
@@ -110,6 +111,8 @@ pub struct Inode {
     watch: Mutex<Watch>,
     pub program: ExecutedVersion,
     pub own_changes: OwnChanges,
+    /// What prefetching has last been allowed to send of the contents.
+    pub advance: Mutex<Advance>,
     /// The most recent read-only open of this inode.
     pub(super) reader: Mutex<Weak<OpenFile>>,
     /// The open file with which a guest has created this inode.
@@ -160,6 +163,7 @@ impl Inode {
             watch: Mutex::default(),
             program: ExecutedVersion::default(),
             own_changes: OwnChanges::default(),
+            advance: Mutex::default(),
             reader: Mutex::default(),
             creator: Mutex::default(),
             is_retainable: AtomicBool::new(false),

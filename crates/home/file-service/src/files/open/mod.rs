@@ -32,6 +32,7 @@ use super::credentials::with_umask;
 use super::decode::{Reply, RequestCursor};
 use super::devices::SizeReliability;
 use super::directory::OpenDirectory;
+use super::disclosure::Advance;
 use super::inodes::{Inode, InodeIdentity, Pin, stat_descriptor, sync_attributes};
 use super::lock_leases::LockLeases;
 use super::lock_memory::{Description, LockMemory};
@@ -457,6 +458,18 @@ impl OpenFiles {
             return Err(Errno::AGAIN);
         }
 
+        // This is the only way in which contents or hashes can precede a guest's open.
+        let (disclosure, has_hashes) = (
+            &self.contents.disclosure,
+            record.open_flags & OPEN_HAS_HASHES != 0,
+        );
+        let hashed = match is_prefetch.then(|| disclosure.advance(&inode)) {
+            None | Some((Advance::Contents, _)) => None,
+            // With that flag, the prefetcher reads the file by itself.
+            Some((Advance::Hashes, version)) if !has_hashes => version,
+            Some(_) => return Err(Errno::AGAIN),
+        };
+
         let flags = record.flags;
         let is_in_order = record.open_flags & OPEN_ASYNC != 0 || is_deferred(&request.header);
         let mut open = match self.claim(request.header.pid, &inode, flags) {
@@ -495,13 +508,11 @@ impl OpenFiles {
         if record.open_flags & OPEN_ASYNC == 0
             && let Ok(file) = self.open_file(open.handle, inode.id)
         {
-            self.contents.append_contents(
-                &inode,
-                &file,
-                &open,
-                record.open_flags & OPEN_HAS_HASHES != 0 && keeps_hashes,
-                reply,
-            );
+            if !is_prefetch && !file.writes {
+                disclosure.note_open(&inode);
+            }
+            self.contents
+                .append_contents(&inode, &file, &open, has_hashes && keeps_hashes, hashed, reply);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Sends the files that have changed at home since the node's previous job, as rsync would.
 //!
-//! Only files and directories that this node's guests have opened before are sent, so a change to a private file next to
-//! them reveals nothing new.
+//! Only files and directories that this node's guests have opened before are sent. Of a file that may be a secret, the new
+//! version waits for a guest's open, as [`disclosure`](crate::files::disclosure) demands.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -30,6 +30,8 @@
 //! * Removing a part of an own tree does too, and lets the job hold them.
 //! * Linking files into an own tree lets the node defer links to the other files that it knows.
 //!
+//! Whatever the trigger, a file's contents go only if [`disclosure`](super::disclosure) allows that.
+//!
 //! One detector, `scans`, decides for lookups, queries and opens within a directory how much to send.
 //!
 //! Home sends prefetched replies before it answers the triggering request, so the node has them when the
@@ -79,6 +81,7 @@ use zerocopy::FromBytes;
 
 use super::changes::Position;
 use super::decode::RequestCursor;
+use super::disclosure::{Advance, Disclosure};
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
@@ -266,6 +269,27 @@ impl Prefetcher {
 
     fn uses(&self, shortcut: Shortcut) -> bool {
         !self.budget.disabled.contains(shortcut)
+    }
+
+    fn disclosure(&self) -> &Disclosure {
+        &self.files.open_files.contents.disclosure
+    }
+
+    /// Returns what has last been allowed to go in advance of the file `inode`.
+    fn last_advance(&self, inode: u64) -> Advance {
+        let inode = self.files.tree.inodes.get(inode);
+        inode.map_or(Advance::Nothing, |inode| *inode.advance.lock())
+    }
+
+    /// Returns what may go in advance of the file `inode` now.
+    fn advance(&self, inode: u64) -> Advance {
+        let inode = self.files.tree.inodes.get(inode);
+        inode.map_or(Advance::Nothing, |inode| self.disclosure().advance(&inode).0)
+    }
+
+    /// Records that a job starts in `directory`. Call before anything is prefetched for it.
+    pub fn note_job(&self, directory: &Path) {
+        self.disclosure().note_job(directory);
     }
 
     /// Returns how many requests of a scan have reached home.

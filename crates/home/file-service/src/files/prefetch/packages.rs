@@ -27,9 +27,10 @@ use afield_link::shortcuts::Shortcut;
 
 use super::round::{Reading, Round};
 use super::scans::Visit;
-use super::secrets::{is_hidden, is_private};
+use super::secrets::is_hidden;
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX};
 use crate::files::READING;
+use crate::files::disclosure::{Advance, is_private};
 use crate::files::inodes::Inode;
 use crate::files::open::Tenure;
 
@@ -226,7 +227,11 @@ impl Prefetcher {
         send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut bytes_left = BYTES_MAX.saturating_sub(round.bytes);
-        for file in candidates.into_iter().take(FILES_MAX) {
+        // A withheld file is not claimed, since it may yet turn out to be part of a data set.
+        let allowed = candidates
+            .into_iter()
+            .filter(|file| self.advance(file.inode) != Advance::Nothing);
+        for file in allowed.take(FILES_MAX) {
             if file.bytes <= bytes_left && self.has_room(&round) && self.packages.lock().claim(file.inode) {
                 bytes_left -= file.bytes;
                 self.send_file(&mut round, program, file.inode, file.reading);

@@ -23,6 +23,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::traces::{TraceEntry, TracedOperation};
 use super::{DEPTH_MAX, PATH_BYTES_MAX, PrefetchBatch, PrefetchBudget, Prefetcher};
+use crate::files::disclosure::Advance;
 use crate::files::open::Tenure;
 use crate::files::{FileService, Outcome, quiet};
 
@@ -127,6 +128,13 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn push(&mut self, inodes: [u64; 2], item: &Item<'_>) {
+        // The node would fetch what its cache has lost.
+        if let Item::Chunks { inode, .. } = item
+            && self.prefetcher.last_advance(*inode) == Advance::Hashes
+        {
+            return;
+        }
+
         let before = self.answers.payload.len();
         prefetch::append(&mut self.answers.payload, item);
         self.bytes += self.answers.payload.len() - before;
@@ -576,14 +584,14 @@ impl<'a> Round<'a> {
             .ok()?;
         let (open, trailer) = OpenReply::read_from_prefix(&body).ok()?;
         let read = || {
-            let size = contents::decode(trailer).ok()?.size;
+            let Contents { size, is_private, .. } = contents::decode(trailer).ok()?;
             let file = self.files.open_files.open_file(open.handle, inode).ok()?;
             let mut data = Vec::with_capacity(INLINE_BYTES_MAX + 1);
             let mut quiet = File::from(quiet::reopen(file.as_fd())?).take(INLINE_BYTES_MAX as u64 + 1);
             let count = quiet.read_to_end(&mut data).ok()?;
-            (count as u64 == size && count <= INLINE_BYTES_MAX).then_some(data)
+            (count as u64 == size && count <= INLINE_BYTES_MAX).then_some((data, is_private))
         };
-        let Some(data) = read() else {
+        let Some((data, is_private)) = read() else {
             self.files.open_files.close_unsent(open.handle);
             return None;
         };
@@ -593,6 +601,7 @@ impl<'a> Round<'a> {
             size: data.len() as u64,
             path: &[],
             info: ContentInfo::Inline(&data),
+            is_private,
         };
         contents::append(&mut body, &whole);
         let request = PrefetchedRequest::Open {

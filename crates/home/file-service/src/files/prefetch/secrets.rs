@@ -1,4 +1,5 @@
-//! Keeps files that may hold secrets out of a [scan](super::sequential), since a node stores what it gets.
+//! Keeps files that may hold secrets out of a [scan](super::sequential), even if [`disclosure`](crate::files::disclosure) allows them:
+//! people commit secrets too.
 //!
 //! Such a file is hidden, as `.env` is, or only its owner may read it. Leaving them all out would cost a round trip for each
 //! `.gitignore`, and for each file of a user whose umask is 077. So what guests open shows which of them are ordinary.
@@ -8,6 +9,7 @@ use std::ffi::CString;
 
 use rustix::fs::Statx;
 
+use crate::files::disclosure::is_private;
 use crate::files::inodes::Inode;
 
 const HIDDEN_NAMES_MAX: usize = 256;
@@ -48,8 +50,4 @@ impl Secrets {
 
 pub(super) fn is_hidden(inode: &Inode) -> bool {
     inode.name().is_none_or(|name| name.to_bytes().starts_with(b"."))
-}
-
-pub(super) fn is_private(stat: &Statx) -> bool {
-    u32::from(stat.stx_mode) & (libc::S_IRGRP | libc::S_IROTH) == 0
 }

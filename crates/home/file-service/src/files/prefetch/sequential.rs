@@ -25,6 +25,7 @@ use super::traces::{Program, TraceEntry, TracedOperation};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due};
 use crate::files::READING;
 use crate::files::decode::RequestCursor;
+use crate::files::disclosure::Advance;
 use crate::files::inodes::stat_descriptor;
 
 /// Maximum sum of the windows of directories that are read in turn. Beyond the capacity of the node's cache, each
@@ -158,13 +159,18 @@ impl Prefetcher {
 
     /// Records the open of `file`, and returns how many of the next files in `directory` to prefetch.
     fn window_after(&self, directory: u64, file: u64) -> usize {
-        let latest = {
-            let mut reading = self.sequential.lock();
-            if reading.skipped.remove(&file) {
-                return 0;
-            }
-            reading.latest.replace((directory, file))
-        };
+        let was_skipped = self.sequential.lock().skipped.remove(&file);
+        if was_skipped {
+            // Once the withheld files turn out to be a data set, the scan must pass over them again.
+            let is_released =
+                self.last_advance(file) == Advance::Nothing && self.advance(file) == Advance::Contents;
+            return match is_released {
+                true => self.scans.lock().trend(&Visit::Read).window.max(1),
+                false => 0,
+            };
+        }
+
+        let latest = self.sequential.lock().latest.replace((directory, file));
         let (key, now, usual) = ((directory, Visit::Read), Instant::now(), self.reading_order());
         let last = self.scans.lock().get(&key, now).map(|scan| scan.last);
         let step = match (last, latest) {
@@ -357,7 +363,12 @@ impl Prefetcher {
     /// opens, since it served them from its cache. When the same program next starts, these files are
     /// prefetched immediately.
     pub fn record_prefetch_hits(&self, inodes: &[u64]) {
-        inodes.iter().for_each(|inode| self.note_open(*inode));
+        for inode in inodes {
+            self.note_open(*inode);
+            if let Ok(inode) = self.files.tree.inodes.get(*inode) {
+                self.disclosure().note_hit(&inode);
+            }
+        }
 
         let mut reading = self.sequential.lock();
         let mut traces = TRACES.lock();
