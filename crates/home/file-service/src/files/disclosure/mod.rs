@@ -179,7 +179,7 @@ impl Disclosure {
             return Advance::Contents;
         }
 
-        let is_in_data_set = |likeness| self.data_sets.lock().includes(&file.path, likeness);
+        let is_in_data_set = |likeness| self.data_sets.lock().includes(&file.path, &likeness);
         if self.likeness(file).is_some_and(is_in_data_set) {
             self.remember(file);
             Advance::Contents
