@@ -19,7 +19,8 @@
 //! # The end of a job
 //!
 //! When the first process has ended, the relay sends what is left, and the session reports that process's status as the relay's. If other
-//! members remain, the relay forks first. Its child, the *heir*, takes them over, with a deputy of its own.
+//! members remain, the relay forks first. Its child, the *heir*, takes them over, with a deputy of its own. It also takes over
+//! the connections to published ports that do not end in time, as a kernel keeps sending from the sockets of a process that has exited.
 //!
 //! Until the job is prepared, a failure is the answer to home's request to start it. After that, the relay reports its failures to init, and
 //! init to the session. The session tells the user, kills both, and reports status 125. It does the same if init dies without a word.

@@ -31,7 +31,7 @@ pub(crate) enum ToRelay {
     Watch,
     /// Send the terminal's output so far, and answer with the same stop.
     Flush(Stop),
-    /// Send what is left. Fork an heir if the job still has members.
+    /// Send what is left. Fork an heir if the job still has members, or clients of its published ports.
     End { has_members: bool },
 }
 

@@ -175,6 +175,41 @@ def options():
         assert refused.returncode == 125 and "name it only once" in refused.stderr, refused
 
 
+def flood(port):
+    """Sends to one client until all buffers are full, closes the connection, and returns the number of bytes."""
+    sent = 0
+    with servers[port].accept()[0] as peer, contextlib.suppress(TimeoutError):
+        peer.settimeout(0.5)
+        while True:
+            sent += peer.send(bytes(1 << 16))
+    return sent
+
+
+def slow_client():
+    port, = free_ports(1)
+    job = Job("--contain", f"--publish={port}")
+    job(f"hold({port})")
+    with socket.create_connection((LOOPBACK, port)) as client:
+        sent = job(f"flood({port})")
+        job.end()
+        assert fetch(port) is None
+        assert len(client.makefile("rb").read()) == sent
+
+
+def server_of_another_job():
+    port, = free_ports(1)
+    approve(contain='"project"')
+    server, job = Job(), Job(f"--publish={port}")
+    server(f"hold({port})")
+    with socket.create_connection((LOOPBACK, port)) as client:
+        server(f"servers.update(peer=servers[{port}].accept()[0])")
+        job.end()
+        assert fetch(port) is None
+        server("servers.pop('peer').sendall(b'late')")
+        assert client.makefile().read() == "late"
+    server.end()
+
+
 def automatic():
     named, near, six, taken = free_ports(4)
     listen(taken, name="home")

@@ -24,6 +24,8 @@ fn run(mut arena: Arena, function: &str) {
 modes! {
     those_of_the_file_follow_the_server: |mode| scenario(mode, "on_demand");
     each_side_can_have_its_own_number: |mode| scenario(mode, "options");
+    a_job_ends_before_its_client_reads: |mode| scenario(mode, "slow_client");
+    a_job_ends_before_another_jobs_server_answers: |mode| scenario(mode, "server_of_another_job");
     auto_publishes_each_server: |mode| scenario(mode, "automatic");
     ps_shows_homes_ports: |mode| scenario(mode, "listing");
     both_loopback_addresses_are_published: |mode| {

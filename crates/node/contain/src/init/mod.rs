@@ -174,6 +174,8 @@ struct MainLoop {
     /// The messages for the user, until the job starts.
     notices: Vec<String>,
     phase: Phase,
+    /// Whether the end of the last member has been handled. An heir can outlast it.
+    is_vacated: bool,
     /// A shared container's init holds them instead.
     _reserved_terminals: Reserved,
 }
@@ -297,6 +299,7 @@ impl MainLoop {
             first: Some(first),
             notices,
             phase: Phase::Running,
+            is_vacated: false,
             _reserved_terminals: reserved,
         })
     }
@@ -442,10 +445,12 @@ impl MainLoop {
         }
 
         self.phase = Phase::Ending;
+        if std::mem::replace(&mut self.is_vacated, !has_members) {
+            return self.init.relay.send(&ToRelay::End { has_members });
+        }
         self.init.spawn(move |init| {
-            if has_members {
-                init.publishing.end_job()?;
-            } else {
+            init.publishing.end_job(has_members)?;
+            if !has_members {
                 init.datagrams.flush(init)?;
             }
             if has_members || !init.leave()? {

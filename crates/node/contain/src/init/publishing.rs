@@ -53,6 +53,8 @@ struct State {
     first: Option<Pid>,
     /// By home's port.
     publications: HashMap<u16, Publication>,
+    /// Those of `--publish`.
+    listeners: Vec<Arc<Listener>>,
     /// The home port that each of the job's ports has got last, if that differs.
     substitutes: HashMap<u16, u16>,
 }
@@ -73,6 +75,7 @@ impl Publishing {
             state: Mutex::new(State {
                 first: Some(first),
                 publications: HashMap::new(),
+                listeners: Vec::new(),
                 substitutes: HashMap::new(),
             }),
             unreachable: Unreachable::default(),
@@ -93,10 +96,15 @@ impl Publishing {
             .chain(&ports.at_home)
     }
 
-    /// Closes the ports that must not pass to the processes that outlast the first.
-    pub fn end_job(&self) -> io::Result<()> {
+    /// Closes the ports that must not pass to the processes that outlast the first, and all if there are none.
+    pub fn end_job(&self, has_members: bool) -> io::Result<()> {
         let mut state = self.state.lock();
         state.first = None;
+        if !has_members {
+            let on_demand = std::mem::take(&mut state.publications).into_values();
+            let mut listeners = on_demand.map(|it| it.listener).chain(state.listeners.drain(..));
+            return listeners.try_for_each(|listener| close(&listener));
+        }
 
         let ports = Vec::from_iter(state.publications.keys().copied());
         ports.into_iter().try_for_each(|port| state.update(port))
@@ -117,11 +125,9 @@ impl State {
             return Ok(());
         }
 
-        // The relay closes the channel after its socket.
         let listener = Arc::clone(&publication.listener);
         self.publications.remove(&port);
-        net::shutdown(&*listener, Shutdown::Write)?;
-        listener.await_close()
+        close(&listener)
     }
 
     /// Adds `server` to the publication on one of the `candidates`, or else starts one on the first that home can bind. Returns home's port.
@@ -167,6 +173,12 @@ impl State {
     }
 }
 
+/// Closes a port at home. The relay closes the channel after its socket.
+fn close(listener: &Listener) -> io::Result<()> {
+    net::shutdown(listener, Shutdown::Write)?;
+    listener.await_close()
+}
+
 /// Binds the ports of `--publish`.
 pub(super) fn start(init: &Arc<Init>) -> io::Result<()> {
     for &pair in &init.publishing.ports.published {
@@ -175,6 +187,8 @@ pub(super) fn start(init: &Arc<Init>) -> io::Result<()> {
             io::Error::other(format!("--publish {pair}: {why} at home; choose another port"))
         })?;
 
+        let listener = Arc::new(listener);
+        init.publishing.state.lock().listeners.push(Arc::clone(&listener));
         serve(init, pair, move |_| {
             // The relay has notified the user if it stops listening.
             while listener.receive().is_ok() {
@@ -306,11 +320,8 @@ fn follow(init: &Init, port: u16, listener: &Arc<Listener>) -> io::Result<()> {
         let addresses = Vec::from_iter(publication.servers.iter().map(|server| server.address));
         drop(state);
 
-        match has_connection.then(|| answer(listener, &addresses)) {
-            // The job has ended meanwhile.
-            Some(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {}
-            Some(answered) => answered?,
-            None => {}
+        if has_connection {
+            answer(listener, &addresses)?;
         }
     }
 }
@@ -318,11 +329,18 @@ fn follow(init: &Init, port: u16, listener: &Arc<Listener>) -> io::Result<()> {
 /// Joins the connection that home has accepted to the first of the `addresses` that takes it.
 fn answer(listener: &Listener, addresses: &[SocketAddr]) -> io::Result<()> {
     let connect = |address| TcpStream::connect_timeout(address, RETRANSMISSION_TIME_MAX).ok();
-    let Some(socket) = addresses.iter().find_map(connect) else {
-        return listener.send(&());
+    let sent = match addresses.iter().find_map(connect) {
+        Some(socket) => {
+            socket.set_nodelay(true)?;
+            socket.set_nonblocking(true)?;
+            listener.send_with(&(), socket)
+        }
+        None => listener.send(&()),
     };
 
-    socket.set_nodelay(true)?;
-    socket.set_nonblocking(true)?;
-    listener.send_with(&(), socket)
+    match sent {
+        // The job has ended meanwhile.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        sent => sent,
+    }
 }

@@ -189,7 +189,7 @@ impl Publisher {
             answer => answer?.1.descriptor,
         };
         match job {
-            Some(job) => tasks.add(Pump::new(job, home, SocketType::STREAM, false, None)),
+            Some(job) => tasks.add(Pump::for_published_port(job, home)),
             None => super::pump::reset(&home)?,
         }
         Ok(())

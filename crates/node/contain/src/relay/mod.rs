@@ -74,7 +74,7 @@ impl Relay {
     }
 
     fn serve(&self) -> io::Result<Infallible> {
-        let mut tasks = Tasks::new(&self.init);
+        let (mut tasks, mut may_have_heir) = (Tasks::new(&self.init), true);
         loop {
             let (message, received) = self.init.receive_with()?;
             match (message, received.descriptor, &self.terminal) {
@@ -93,7 +93,9 @@ impl Relay {
                     terminal.copy_output()?;
                     self.init.send(&FromRelay::Flushed(stop))?;
                 }
-                (ToRelay::End { has_members }, ..) => tasks = self.end(tasks, has_members)?,
+                (ToRelay::End { has_members }, ..) => {
+                    tasks = self.end(tasks, has_members, std::mem::take(&mut may_have_heir))?
+                }
                 // If the descriptor table is full, init sees that its channel is closed.
                 _ => {}
             }
@@ -101,14 +103,13 @@ impl Relay {
     }
 
     /// Returns the tasks with which this process continues, which is the heir unless the fork has failed.
-    fn end(&self, tasks: Arc<Tasks>, has_members: bool) -> io::Result<Arc<Tasks>> {
+    fn end(&self, tasks: Arc<Tasks>, has_members: bool, may_have_heir: bool) -> io::Result<Arc<Tasks>> {
         PausePoint::RelayEnd.reach();
         if let Some(terminal) = &self.terminal {
             terminal.copy_output()?;
         }
         let _keys = self.terminal.as_ref().map(|terminal| terminal.await_keys());
-        if !has_members {
-            tasks.flush();
+        if !has_members && tasks.flush(may_have_heir) {
             return self.finish(None);
         }
 

@@ -30,6 +30,8 @@ pub(super) struct Pump {
     service: Option<Service>,
     /// The side whose connection has failed.
     failed: Option<usize>,
+    /// Whether home has accepted the connection on a published port.
+    is_published: bool,
 }
 
 struct Flow {
@@ -58,6 +60,14 @@ impl Pump {
             is_unix,
             service,
             failed: None,
+            is_published: false,
+        }
+    }
+
+    pub fn for_published_port(job: OwnedFd, home: OwnedFd) -> Self {
+        Self {
+            is_published: true,
+            ..Self::new(job, home, SocketType::STREAM, false, None)
         }
     }
 
@@ -177,6 +187,10 @@ impl Task for Pump {
                 || crate::is_readable(&self.sockets[JOB], Duration::ZERO).unwrap_or(true)
         };
         flow.is_open && (!flow.unsent.is_empty() || has_more())
+    }
+
+    fn serves_client(&self) -> bool {
+        self.is_published
     }
 }
 

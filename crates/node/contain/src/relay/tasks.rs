@@ -6,7 +6,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_linux::process;
 use afield_sync::{Mutex, RwLock, RwLockWriteGuard, rank};
@@ -16,6 +16,8 @@ use super::Init;
 use crate::messages::FromRelay;
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(1);
+/// How long the end of a job waits for the connections to its published ports.
+const CLIENT_TIME_MAX: Duration = Duration::from_millis(500);
 
 pub(super) trait Task: Send + 'static {
     /// Returns the events for which the next step waits. Without any, it follows at once.
@@ -26,6 +28,12 @@ pub(super) trait Task: Send + 'static {
 
     /// Returns whether data that the job has sent may not have left for home yet. Asked when all members have exited.
     fn has_output(&self) -> bool {
+        false
+    }
+
+    /// Returns whether it serves a connection to a published port. That may never end, since the client need not read, and the server
+    /// may be another job's.
+    fn serves_client(&self) -> bool {
         false
     }
 }
@@ -108,19 +116,24 @@ impl Tasks {
         let _ = self.init.send(&FromRelay::Notice(text));
     }
 
-    /// Waits until all data has left for home. Meanwhile a signal ends the job.
-    pub fn flush(&self) {
-        loop {
-            // A task that has ended may have added another.
-            let slots = self.slots.lock().clone();
-            if !slots
-                .iter()
-                .any(|slot| slot.lock().as_ref().is_none_or(|task| task.has_output()))
-            {
-                return;
+    /// Waits until all data has left for home, and returns whether it has. If an heir can follow, it is left to serve slow clients.
+    /// Meanwhile a signal ends the job.
+    pub fn flush(&self, may_have_heir: bool) -> bool {
+        let began = Instant::now();
+        while self.any(|task| task.has_output()) {
+            let is_overdue = may_have_heir && began.elapsed() >= CLIENT_TIME_MAX;
+            if is_overdue && !self.any(|task| task.has_output() && !task.serves_client()) {
+                return false;
             }
             std::thread::sleep(FLUSH_INTERVAL);
         }
+        true
+    }
+
+    fn any(&self, test: impl Fn(&dyn Task) -> bool) -> bool {
+        // A task that has ended may have added another.
+        let slots = self.slots.lock().clone();
+        slots.iter().any(|slot| slot.lock().as_deref().is_none_or(&test))
     }
 
     /// Keeps all tasks between two steps.
