@@ -31,7 +31,7 @@
 //!
 //! | case | difference |
 //! |---|---|
-//! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd`. | `EINTR` |
+//! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd` or a lock. | `EINTR` |
 //! | The job is frozen and thawed. | `wait` with `WCONTINUED` reports each child. A parent can also see the stop of one that is just starting or ending. |
 //! | A process at home renames the working directory. | `getcwd` fails with `ENOENT` for a few round trips, until the node has looked up the new name. |
 //! | The link in `/proc/self/fd` of an inherited descriptor | It can be opened, but does not show the name. |
@@ -73,6 +73,7 @@ mod terminal_numbers;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use afield_guests::contained::{Channel, ToInit};
@@ -82,7 +83,9 @@ use afield_linux::{Errno, Pid, clone};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 pub use init::ending::is_shell;
-pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, temporary_directory};
+pub use init::mounts::{
+    MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, mirrored_temporary, temporary_directory,
+};
 pub use relay::Relay;
 pub use services::notify_socket;
 pub use terminal_numbers::HomeNumbers;
@@ -116,6 +119,8 @@ pub struct Settings<'a> {
     pub memory_bytes: Option<u64>,
     /// Whether home can use the node's account anyway.
     pub has_account: bool,
+    /// The directory that the job would use for temporary files at home.
+    pub home_temporary: Option<PathBuf>,
 }
 
 /// The steps by which a fork of the job's init becomes the first process.

@@ -29,6 +29,8 @@ pub(crate) enum ToRelay {
     Publish(u16),
     /// Serve [`WatchRequest`]s on the attached channel, with an `inotify` instance at home.
     Watch,
+    /// Send on the attached channel the [`Outcome`] of signal 0 for this process at home.
+    Probe(Pid),
     /// Send the terminal's output so far, and answer with the same stop.
     Flush(Stop),
     /// Send what is left. Fork an heir if the job still has members, or clients of its published ports.

@@ -2,10 +2,11 @@
 
 use std::ffi::CStr;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
 use afield_abi::usage::{RUSAGE_BYTES, Usage};
+use afield_guests::contained::locks::LockMode;
 use afield_link::contain::MODES_BYTES;
 use afield_linux::Pid;
 
@@ -57,16 +58,45 @@ pub(crate) fn signal_foreground(terminal: &OwnedFd, signal: i32) -> io::Result<(
 }
 
 /// Applies `flock` to a directory at home.
-pub(crate) fn lock_directory(directory: &OwnedFd, operation: i32) -> io::Result<()> {
+pub(crate) fn lock_directory(directory: impl AsFd, operation: i32) -> io::Result<()> {
     // SAFETY: the command encodes no size, and its argument is an integer.
     check(unsafe {
         libc::ioctl(
-            directory.as_raw_fd(),
+            directory.as_fd().as_raw_fd(),
             FLOCK_DIRECTORY.into(),
             operation as libc::c_ulong,
         )
     })
     .map(drop)
+}
+
+fn first_byte(file: impl AsFd, command: i32, mode: LockMode) -> io::Result<libc::flock> {
+    let kind = match mode {
+        LockMode::Unlocked => libc::F_UNLCK,
+        LockMode::Shared => libc::F_RDLCK,
+        LockMode::Exclusive => libc::F_WRLCK,
+    };
+    let mut lock = libc::flock {
+        l_type: kind as i16,
+        l_whence: libc::SEEK_SET as i16,
+        l_start: 0,
+        l_len: 1,
+        l_pid: 0,
+    };
+    // SAFETY: both callers pass a command that takes a pointer to a `struct flock`.
+    check(unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut lock) }).map(|_| lock)
+}
+
+/// Sets the description's record lock on the first byte of a file, without waiting.
+pub(crate) fn lock_first_byte(file: impl AsFd, mode: LockMode) -> io::Result<()> {
+    first_byte(file, libc::F_OFD_SETLK, mode).map(drop)
+}
+
+/// Returns a lock on that byte which conflicts with `mode`, and the pid of its holder.
+pub(crate) fn test_first_byte(file: impl AsFd, mode: LockMode) -> io::Result<(LockMode, i32)> {
+    let lock = first_byte(file, libc::F_OFD_GETLK, mode)?;
+    let mode = LockMode::of_record(lock.l_type).ok_or(io::ErrorKind::InvalidData)?;
+    Ok((mode, lock.l_pid))
 }
 
 /// Makes the mount at `path`, and those below it, read-only.

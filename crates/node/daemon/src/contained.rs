@@ -146,6 +146,8 @@ pub(crate) fn start(
         listener,
         job: Arc::clone(&job),
         home_ports,
+        temporary: (spawn.containment.as_ref())
+            .and_then(|it| afield_contain::mirrored_temporary(it, spawn.pid)),
         refused_ports: Arc::clone(&monitor.refused_ports),
         new_sessions,
         held: Default::default(),

@@ -96,7 +96,7 @@ impl<'a> Delivery<'a> {
         step(self.server, Sending::Later, |client| client.handle_changes(news));
         self.server.programs.note_changes(self.server, &changes);
         self.invalidate(true);
-        self.server.note_moved(directories);
+        self.server.note_moved(directories, &changes);
         Ok(())
     }
 

@@ -6,11 +6,17 @@
 //!
 //! That lookup needs replies from home, so frames cannot wait for it as they do for an invalidation. `..` is therefore wrong for a
 //! few round trips. It stays wrong if home reports no changes, or has closed its descriptor before it learned of the directory's
-//! [use](crate::used_directories). It also does if the directory has one of the sandbox's mounts below it: under its new name, the
-//! entry would lose the protection that keeps those attached.
+//! [use](crate::used_directories).
+//!
+//! A directory with one of the sandbox's mounts below it is not looked up: under its new name, the entry would lose the protection that
+//! keeps those attached. If the mount is a volume, the session ends the contained jobs that are inside instead.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 
+use afield_abi::fuse::ROOT_INODE;
 use afield_link::invalidation::{Change, Invalidations};
 use afield_sync::{Condvar, Mutex};
 
@@ -46,8 +52,20 @@ pub(crate) fn changed_directories(news: &Invalidations<'_>) -> Candidates {
 
 impl FuseServer {
     /// Call once the file client has recorded the invalidations that have changed `directories`.
-    pub(crate) fn note_moved(&self, mut directories: Candidates) {
+    pub(crate) fn note_moved(&self, mut directories: Candidates, changes: &[Change<'_>]) {
         directories.inodes.retain(|&inode| self.is_displaced(inode));
+
+        // The node answers for a pinned entry, so that is cached again as soon as a guest uses it.
+        for (directory, name, inode) in self.tree.cached().pinned_directories() {
+            let signs = [
+                Change::Name { directory, name },
+                Change::Attributes { inode },
+                Change::Everything,
+            ];
+            if changes.iter().any(|change| signs.contains(change)) {
+                directories.inodes.insert(inode);
+            }
+        }
         if directories.includes_all || !directories.inodes.is_empty() {
             let mut candidates = self.moved_directories.candidates.lock();
             candidates.inodes.extend(directories.inodes);
@@ -73,6 +91,23 @@ impl FuseServer {
                 None => candidates = self.moved_directories.added.wait(candidates),
             }
         }
+    }
+
+    /// Returns the parent and the path that a directory keeps on the node, because a volume is below it.
+    pub fn pinned_place(&self, directory: u64) -> Option<(u64, PathBuf)> {
+        let cached = self.tree.cached();
+        let entry_of = |wanted| cached.pinned_directories().find(|(.., inode)| *inode == wanted);
+        let entries = std::iter::successors(entry_of(directory), |(parent, ..)| {
+            entry_of(*parent).filter(|_| *parent != ROOT_INODE)
+        });
+
+        // Home could have given a directory the ID of one above it.
+        let entries = Vec::from_iter(entries.take(cached.pinned_directories().count()));
+        let names = entries.iter().rev().map(|(_, name, _)| OsStr::from_bytes(name));
+        Some((
+            entries.first()?.0,
+            PathBuf::from("/").join(PathBuf::from_iter(names)),
+        ))
     }
 
     /// Returns whether the kernel still uses a directory that has lost its entry. It soon forgets an unused one.

@@ -14,6 +14,9 @@ const SYSCTL: &str = "/proc/sys/kernel/pid_max";
 /// The highest possible `kernel.pid_max` on 64-bit machines (`PID_MAX_LIMIT`).
 pub const LIMIT: u32 = 1 << 22;
 
+/// The lowest ID of [`start_high`], unless the kernel has a lower limit.
+pub const HIGH: u32 = LIMIT / 2;
+
 /// Tries to raise `kernel.pid_max` so that a guest can have `pid`. Call after creating a process with that
 /// pid has failed with `EINVAL`. Returns true if the limit was raised and the caller should retry. An error
 /// tells the user how to raise it.
@@ -54,8 +57,8 @@ fn kernel_default(possible: &str) -> u32 {
 }
 
 /// Makes the caller's pid namespace allocate IDs from a `random` place in a range that home's pids rarely reach. `proc` is the path of
-/// its procfs. Where the kernel does not allow that, IDs merely coincide more often.
-pub fn start_high(proc: &str, random: u64) {
+/// its procfs. Where the kernel does not allow that, IDs merely coincide more often. Returns the first ID.
+pub fn start_high(proc: &str, random: u64) -> Pid {
     let file = |name: &str| format!("{proc}/sys/kernel/{name}");
 
     // `pid_max` is per namespace since Linux 6.14. If it cannot be raised, the range is smaller.
@@ -63,10 +66,9 @@ pub fn start_high(proc: &str, random: u64) {
     let pids = std::fs::read_to_string(file("pid_max"))
         .ok()
         .and_then(|text| text.trim().parse::<u32>().ok());
-    if let Some(pids) = pids {
-        let first = pids / 2 + (random % u64::from(pids / 8 * 3).max(1)) as u32;
-        let _ = std::fs::write(file("ns_last_pid"), first.to_string());
-    }
+    let last = pids.map(|pids| pids / 2 + (random % u64::from(pids / 8 * 3).max(1)) as u32);
+    last.filter(|last| std::fs::write(file("ns_last_pid"), last.to_string()).is_ok())
+        .map_or(Pid::INIT, |last| Pid::new(last + 1))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Receives the calls of a contained job's members, according to their [column](Contained) of the table.
 
 use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,6 +10,7 @@ use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{self, Contained, Handler, nr};
 use afield_context::threads::start;
 use afield_guests::contained::addresses;
+use afield_guests::contained::locks::LockRequest;
 use afield_guests::contained::{Job, Member, MemberCall, ToInit};
 use afield_guests::descriptors::is_directory;
 use afield_guests::sys::inodes::fuse_inode;
@@ -37,6 +40,8 @@ pub struct MemberCalls {
     pub listener: Arc<Listener>,
     pub job: Arc<Job>,
     pub home_ports: Vec<u16>,
+    /// The job's `TMPDIR`, if init takes its locks at home too.
+    pub temporary: Option<PathBuf>,
     pub refused_ports: Arc<RefusedPorts>,
     /// The queue of the thread that answers `setsid`, for a job with idle priority.
     pub new_sessions: Option<SyncSender<Notification>>,
@@ -132,11 +137,23 @@ impl MemberCalls {
         match (number, syscalls::row(number).map(|row| row.contained())) {
             (nr::SENDTO, _) => !self.is_at_home(call) && !self.may_lead_home(call, 4),
             (nr::CONNECT, _) => !self.may_lead_home(call, 1),
-            (nr::FLOCK | nr::FCNTL, _) => !is_directory(call.tid, call.arguments[0] as u32),
+            (nr::FCNTL, _) if !concerns_flags(call) => !self.locks_temporary_file(call),
+            (nr::FCNTL, _) => !is_directory(call.tid, call.arguments[0] as u32),
+            (nr::FLOCK, _) => {
+                !is_directory(call.tid, call.arguments[0] as u32) && !self.locks_temporary_file(call)
+            }
             (nr::MMAP, _) => !maps_fuse_file(call),
             (_, Some(Contained::Inherited)) => !self.is_at_home(call),
             _ => false,
         }
+    }
+
+    fn locks_temporary_file(&self, call: &Notification) -> bool {
+        self.temporary.as_ref().is_some_and(|directory| {
+            LockRequest::of(call.tid, call.number as u32, &call.arguments).is_some()
+                && proc::link(&format!("{}/fd/{}", call.tid, call.arguments[0] as u32))
+                    .is_ok_and(|path| path.starts_with(directory.as_os_str().as_bytes()))
+        })
     }
 
     fn is_at_home(&self, call: &Notification) -> bool {
@@ -191,6 +208,7 @@ impl MemberCalls {
 
         match (row.number, row.contained()) {
             (nr::SENDTO, _) if self.is_at_home(notification) => {}
+            (nr::FCNTL, _) if concerns_flags(notification) => {}
             (nr::SCHED_SETAFFINITY | nr::PRCTL, _) | (_, Contained::Init) => {
                 return self.pass_to_init(&call, member);
             }
@@ -345,6 +363,11 @@ fn has_control_data(call: &InterceptedCall) -> io::Result<bool> {
     let (mut length, offset) = ([0; 8], std::mem::offset_of!(libc::msghdr, msg_controllen) as u64);
     memory::read(call.tid, call.arguments[1].wrapping_add(offset), &mut length)?;
     Ok(length != [0; 8])
+}
+
+/// Any other intercepted `fcntl` concerns a record lock.
+fn concerns_flags(call: &Notification) -> bool {
+    matches!(call.arguments[1] as i32, libc::F_GETFL | libc::F_SETFL)
 }
 
 fn maps_fuse_file(call: &Notification) -> bool {

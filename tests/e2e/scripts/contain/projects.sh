@@ -390,6 +390,49 @@ changes_behind_a_volume() {
     stop
 }
 
+shared_locks() {
+    TMPDIR=$(mktemp -d -p /tmp)
+    export TMPDIR
+    echo 0 > count
+    local add='for _ in 1 2 3 4 5; do flock "$TMPDIR/count.lock" sh -c "n=\$(cat count); sleep 0.03; echo \$((n + 1)) > count"; done'
+    start sh -c "$add"
+    local first=$job
+    start sh -c "$add"
+    await not grep -qx 0 count
+    sh -c "$add"
+    wait $first
+    wait $job
+    equal "$(< count)" 15
+
+    # A daemon keeps the lock that it has inherited.
+    run sh -c 'exec 9> "$TMPDIR/count.lock"; flock 9; setsid sleep 1000 > /dev/null 2>&1 &'
+    not flock -n "$TMPDIR/count.lock" true
+    stop
+    flock "$TMPDIR/count.lock" true
+    rm -r "$TMPDIR"
+}
+
+moved_module() {
+    mkdir -p old/core/src new
+    configure 'volumes = ["old/core/target"]'
+    stay outside
+    local outside=$job top=$PWD place inside=()
+    for place in src target; do
+        start sh -c "cd old/core/$place; touch $top/in-$place; exec sleep 1000" 2> "said-$place"
+        inside+=("$job")
+        await test -e "in-$place"
+    done
+
+    mv old/core old/renamed
+    run true
+    has_jobs 3
+    mv old/renamed new/core
+    for job in "${inside[@]}"; do ends_with 125 "$job"; done
+    grep -q "moved $top/old/core to $top/new/core" said-src
+    kill -0 "$outside"
+    stop
+}
+
 ended_watch() {
     echo data > opened
     run python3 -Sc 'import ctypes; c = ctypes.CDLL(None); assert c.inotify_add_watch(c.inotify_init(), b".", 0x20) > 0'

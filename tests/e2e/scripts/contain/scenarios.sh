@@ -104,6 +104,33 @@ pid_files() {
     run sh -c 'touch $TMPDIR/postmaster.pid'
 }
 
+homes_processes() {
+    sleep 1000 &
+    local server=$!
+    run kill -0 $server
+    fails 1 "cannot signal process $server, which runs at home" run kill $server
+    fails 1 PermissionError run python3 -Sc "import os; os.pidfd_open($server)"
+    kill $server
+    wait $server || equal $? 143
+}
+
+private_locks() {
+    local temporary
+    temporary=$(mktemp -d -p /tmp)
+    TMPDIR=$temporary start python3 -Sc '
+import fcntl, os, sqlite3, tempfile
+os.chdir(os.environ["TMPDIR"])
+sqlite3.connect("test.db").executescript("create table t(a); insert into t values (1)")
+with tempfile.NamedTemporaryFile() as one, tempfile.TemporaryFile() as two, open(tempfile.mkdtemp() + "/lock", "w") as three:
+    for file in one, two, three:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        fcntl.lockf(file, fcntl.LOCK_EX)
+os.remove("test.db")'
+    count_waits "$temporary" > count
+    equal "$(< count)" 0
+    rmdir "$temporary"
+}
+
 outlasting() {
     fails 3 '^first$' run sh -c '(until [ -e go ]; do sleep 0.02; done; echo late; echo file > file) & echo first >&2; exit 3' > output
     afield ps | grep -q contained

@@ -75,6 +75,8 @@ modes! {
     results_in_tmpdir_are_kept [everywhere]: |mode| scenario(mode, "temporary_results");
     nice_and_renice_apply [local]: |mode| scenario(mode, "priorities");
     known_pid_files_are_refused: |mode| scenario(mode, "pid_files");
+    homes_processes_are_alive_but_get_no_signal: |mode| scenario(mode, "homes_processes");
+    private_files_are_locked_without_home [remote]: |mode| scenario(mode, "private_locks");
     processes_outlast_the_first: |mode| scenario(mode, "outlasting");
     commands_name_the_option: |mode| scenario(mode, "reports");
     a_nested_command_runs_in_place: |mode| scenario(mode, "nested");
@@ -99,10 +101,17 @@ modes! {
     a_hangup_ends_its_input;
 }
 
+fn exclusion(script: &'static str) -> Case {
+    let case = Case::home(script).file("exclusion.py", script!("contain/exclusion.py"));
+    case.tools(&["python3"])
+}
+
 cases! {
     descriptors_and_status [basic]: Case::guest("cat; echo error >&2; echo 1 > file; exit 3").stdin("input").stderr("error").exits(3);
     a_failed_start_leaves_its_message: Case::home("echo '#!/missing' > s; chmod +x s; { $AF ./s; seq 99; } > out 2>&1; grep -cF ./s out && rm out");
     signals: Case::home(script!("contain/signals.sh")).tools(&["flock"]);
+    locks_in_tmpdir_exclude_home: exclusion("python3 -SB exclusion.py locks $AF");
+    a_pid_of_home_is_alive_until_it_ends: exclusion("python3 -SB exclusion.py pids $AF");
     pipes_passed_to_another_job: Case::home(script!("contain/passing.sh")).tools(&["python3"]);
     a_file_size_limit_spares_streams: Case::home(concat!("python3 - $AF <<'END'\n", include_str!("../../scripts/contain/size_limit.py"), "END")).tools(&["python3"]);
     inotify_has_the_announced_bytes: Case::guest("python3 -S event_sizes.py").file("event_sizes.py", script!("contain/event_sizes.py")).tools(&["python3"]);

@@ -25,6 +25,10 @@ modes! {
     jobs_share_pids_loopback_and_temporary_files [everywhere]: |mode| scenario(mode, "sharing");
     jobs_that_start_together_get_one_container: |mode| scenario(mode, "together");
     a_build_server_is_reused: |mode| scenario(mode, "build_server");
+    jobs_and_home_share_the_locks_in_tmpdir: |mode| {
+        require(&["flock"]);
+        scenario(mode, "shared_locks");
+    };
     a_lock_holder_can_be_pinged: |mode| scenario(mode, "pinged");
     signals_and_kills_reach_one_job [everywhere]: |mode| scenario(mode, "separate_signals");
     a_job_whose_init_is_killed_leaves_no_process: |mode| scenario(mode, "killed_init");
@@ -67,6 +71,11 @@ fn a_language_server_sees_the_volumes() {
 #[test]
 fn jobs_join_although_home_has_changed_the_directory_behind_a_volume() {
     scenario(Mode::EMBEDDED, "changes_behind_a_volume");
+}
+
+#[test]
+fn moving_a_module_with_a_volume_ends_the_jobs_inside() {
+    scenario(Mode::EMBEDDED, "moved_module");
 }
 
 #[test]

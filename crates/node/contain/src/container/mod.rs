@@ -80,6 +80,8 @@ pub(crate) struct Welcome {
     pub is_lasting: bool,
     /// A random number that names the copies of the container's files.
     pub number: u64,
+    /// The pid of the container's first job.
+    pub first_pid: Pid,
     /// A message for the user of the first job.
     pub notice: Option<String>,
     /// Whether the descriptors include [`Entry::master`].

@@ -44,7 +44,7 @@ impl Resources {
         change_root(settings).step("mounting the container's file systems")?;
 
         // The pid in a lock file that an earlier container has left is then most unlikely to be in use.
-        afield_guests::pid_max::start_high("/proc", random());
+        let first_pid = afield_guests::pid_max::start_high("/proc", random());
 
         // Someone may have cleaned the node's temporary directory, or filled its disk.
         let (cache, notice) = match storage.map(|root| Cache::open(root, settings.digest)) {
@@ -61,6 +61,7 @@ impl Resources {
             welcome: Welcome {
                 is_lasting: cache.is_some(),
                 number: random(),
+                first_pid,
                 notice,
                 has_master: false,
             },

@@ -19,9 +19,9 @@ use rustix::thread::{
     set_capabilities,
 };
 
-use super::{Init, connections, publishing, watches};
+use super::{Init, connections, locks, pids, publishing, watches};
 
-/// How often a member that waits for a directory's lock tries again.
+/// How often a member that waits for a lock at home tries again.
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// `None` if the handler has answered, or will do so.
@@ -38,7 +38,8 @@ pub(super) fn dispatch(init: &Arc<Init>, call: MemberCall) -> io::Result<()> {
         nr::LISTEN => publishing::listen,
         nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => watches::create,
         nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH => watches::change,
-        nr::FLOCK => lock_directory,
+        nr::FLOCK | nr::FCNTL => locks::lock,
+        nr::KILL | nr::PIDFD_OPEN => pids::check,
         nr::PRCTL => forbid_dumps,
         nr::SCHED_SETAFFINITY => set_affinity,
         _ => |_, _| Err(Errno::ENOSYS),
@@ -156,21 +157,33 @@ pub(super) fn path_of(file: &OwnedFd) -> Result<Vec<u8>, Errno> {
     Ok(path.strip_suffix(b" (deleted)").unwrap_or(&path).to_vec())
 }
 
-/// Handles `flock` on a directory, which the kernel would not pass to the FUSE server.
-fn lock_directory(init: &Arc<Init>, call: &MemberCall) -> Verdict {
-    let (directory, operation) = (descriptor(call)?, call.arguments[1] as i32);
-    if init.mounts.type_at_home(&directory)? != Some(FileType::Directory) {
+/// Handles `flock` on one of home's directories, which the kernel would not pass to the FUSE server.
+pub(super) fn lock_directory(init: &Init, call: &MemberCall, directory: &OwnedFd) -> Verdict {
+    if init.mounts.type_at_home(directory)? != Some(FileType::Directory) {
         return EXECUTE;
     }
-    if has_directory_mark(rustix::fs::fcntl_getfl(&directory)?.bits()) {
+    if has_directory_mark(rustix::fs::fcntl_getfl(directory)?.bits()) {
         return Err(Errno::ENOLCK);
     }
 
-    // The caller's signals could not interrupt a wait at home.
+    let operation = call.arguments[1] as i32;
+    repeat_lock(init, call, operation & libc::LOCK_NB == 0, || {
+        crate::sys::lock_directory(directory, operation | libc::LOCK_NB)?;
+        SUCCESS
+    })
+}
+
+/// If the caller `waits`, repeats an `attempt` while it fails with `EAGAIN`. The caller's signals could not interrupt a wait at home.
+pub(super) fn repeat_lock(
+    init: &Init,
+    call: &MemberCall,
+    waits: bool,
+    mut attempt: impl FnMut() -> Verdict,
+) -> Verdict {
     while init.listener.is_waiting(call.id) || call.is_held && process::state(call.tid) == Some(b't') {
-        match crate::sys::lock_directory(&directory, operation | libc::LOCK_NB).map_err(Errno::from) {
-            Err(Errno::EAGAIN) if operation & libc::LOCK_NB == 0 => std::thread::sleep(LOCK_INTERVAL),
-            locked => return locked.and(SUCCESS),
+        match attempt() {
+            Err(Errno::EAGAIN) if waits => std::thread::sleep(LOCK_INTERVAL),
+            verdict => return verdict,
         }
         if State::of(call.tid).is_ok_and(|state| state.interrupting(state.pending) != 0) {
             init.report(&FromInit::Interrupted(*call));

@@ -10,11 +10,13 @@ pub(crate) mod ending;
 mod first;
 mod first_stop;
 mod leftovers;
+mod locks;
 mod members;
 pub(crate) mod mounts;
 pub(crate) mod names;
 pub(crate) mod network;
 mod pauses;
+mod pids;
 mod priority;
 mod processes;
 mod publishing;
@@ -44,7 +46,9 @@ use rustix::event::{PollFd, PollFlags};
 use self::connections::Connections;
 use self::datagrams::Datagrams;
 use self::first::First;
+use self::locks::Locks;
 use self::mounts::Mounts;
+use self::pids::Pids;
 use self::priority::Priority;
 use self::processes::Processes;
 use self::publishing::Publishing;
@@ -75,6 +79,8 @@ struct Init {
     publishing: Publishing,
     datagrams: Datagrams,
     watches: Watches,
+    locks: Locks,
+    pids: Pids,
 }
 
 impl Init {
@@ -228,6 +234,7 @@ impl MainLoop {
 
         let (mounts, hidden) = Mounts::create(settings, entry.as_ref())?;
         let reserved_master = entry.as_mut().and_then(|entry| entry.master.take());
+        let first_pid = entry.as_ref().map(|entry| entry.welcome.first_pid);
         let (ticket, notice) = entry.map(|entry| (entry.ticket, entry.welcome.notice)).unzip();
         let mut notices = Vec::from_iter(notice.flatten());
         let ssh_agent = settings.containment.ssh_agent.as_deref().and_then(|path| {
@@ -260,6 +267,14 @@ impl MainLoop {
             publishing: Publishing::new(&settings.containment.ports, first.pid),
             datagrams: Datagrams::new(host).step("eventfd")?,
             watches: Watches::default(),
+            locks: Locks::new(
+                mounts::mirrored_temporary(settings.containment, settings.pid)
+                    .zip(settings.home_temporary.clone()),
+            ),
+            pids: Pids {
+                first: first_pid.unwrap_or(first.group),
+                is_confined: settings.containment.confinement.is_some(),
+            },
             session,
             relay: Arc::clone(relay),
             ticket,
@@ -342,6 +357,7 @@ impl MainLoop {
         let resize = || self.init.relay.send(&ToRelay::Resize);
         match message {
             ToInit::Join => Err(afield_linux::Errno::EPROTO.into()),
+            ToInit::Fail(why) => Err(io::Error::other(why)),
             ToInit::Start => self.start(),
             ToInit::Call(call) => calls::dispatch(&self.init, call),
             ToInit::Signal {
@@ -450,6 +466,7 @@ impl MainLoop {
         }
         self.init.spawn(move |init| {
             init.publishing.end_job(has_members)?;
+            init.locks.end_job(has_members)?;
             if !has_members {
                 init.datagrams.flush(init)?;
             }

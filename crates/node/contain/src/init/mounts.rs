@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use afield_guests::contained::MountScope;
 use afield_link::contain::{Containment, DESCRIPTION_PATH};
@@ -52,6 +52,12 @@ pub fn temporary_directory(containment: &Containment, pid: afield_linux::Pid) ->
         Some(_) => "/tmp".to_owned(),
         None => hidden_temporary(containment, pid),
     }
+}
+
+/// Returns the job's `TMPDIR` if that stands in for home's, whose locks it then shares. A private `/tmp` is meant to share nothing.
+pub fn mirrored_temporary(containment: &Containment, pid: afield_linux::Pid) -> Option<PathBuf> {
+    (containment.private_tmp.is_none() && !containment.keeps_tmpdir)
+        .then(|| hidden_temporary(containment, pid).into())
 }
 
 fn hidden_temporary(containment: &Containment, pid: afield_linux::Pid) -> String {

@@ -5,6 +5,7 @@
 mod connections;
 mod keys;
 mod notifications;
+mod probes;
 mod pump;
 mod tasks;
 mod terminal;
@@ -22,6 +23,7 @@ use afield_pause_points::PausePoint;
 
 use self::connections::{Connector, Publisher};
 use self::notifications::Notifier;
+use self::probes::Prober;
 use self::tasks::Tasks;
 use self::terminal::Terminal;
 use self::watches::Watcher;
@@ -89,6 +91,10 @@ impl Relay {
                 (ToRelay::Notifications(address), Some(socket), _) => tasks.add(Notifier { address, socket }),
                 (ToRelay::Publish(port), Some(channel), _) => tasks.add(Publisher::new(port, channel)),
                 (ToRelay::Watch, Some(channel), _) => tasks.add(Watcher::new(channel)),
+                (ToRelay::Probe(pid), Some(channel), _) => tasks.add(Prober {
+                    pid,
+                    init: channel.into(),
+                }),
                 (ToRelay::Flush(stop), _, Some(terminal)) => {
                     terminal.copy_output()?;
                     self.init.send(&FromRelay::Flushed(stop))?;

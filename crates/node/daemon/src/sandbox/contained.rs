@@ -1,7 +1,9 @@
 //! Prepares a sandbox for contained jobs, and turns a new guest into a job's [relay](afield_contain).
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
@@ -9,10 +11,11 @@ use afield_abi::filter::FilterOptions;
 use afield_abi::syscalls::ContainedFilter;
 use afield_contain::{Program, Relay, Settings, Step as _, storage};
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::pid_max::HIGH;
 use afield_guests::sys::{credentials, process};
 use afield_link::contain::{Containment, NOTIFY_SOCKET};
 use afield_link::wire::{Inherited, Spawn, SpawnError, plain_error};
-use afield_linux::Errno;
+use afield_linux::{Errno, Pid};
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::process::DumpableBehavior;
 use serde::{Deserialize, Serialize};
@@ -22,6 +25,10 @@ use crate::session::SessionOptions;
 
 /// The threads that each process of a lender's limit may have. The session counts processes, but only at intervals.
 const THREADS_PER_GUEST: u64 = 256;
+
+/// A job's first pid, divided by this, is the number of its [next pids](ContainedFilter::next_pids): about ten thousand, and under one
+/// in a hundred of all.
+const NEXT_PIDS_DIVISOR: u32 = 256;
 
 /// The node's grants to the contained jobs of a session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -138,11 +145,21 @@ pub(super) fn prepare(
         first_free: guest::first_free(&guest.spawn.descriptors),
         memory_bytes: terms.memory_bytes,
         has_account: terms.has_account,
+        home_temporary: home_temporary(&guest.spawn),
     };
     let relay = afield_contain::start(&settings, session, &first)?;
 
     guest::install_filter(guest, &FilterOptions::default(), answers).step(SpawnError::FILTER)?;
     Ok(relay)
+}
+
+fn home_temporary(spawn: &Spawn) -> Option<PathBuf> {
+    let mut values = spawn
+        .environment
+        .iter()
+        .filter_map(|it| it.strip_prefix(b"TMPDIR="));
+    let path = values.find(|path| !path.is_empty()).unwrap_or(b"/tmp");
+    path.starts_with(b"/").then(|| OsStr::from_bytes(path).into())
 }
 
 struct FirstProcess {
@@ -191,6 +208,7 @@ impl FirstProcess {
                 .iter()
                 .any(|open| open.object.directory_handle().is_some()),
             sockets: containment.sockets.clone(),
+            mirrors_locks: afield_contain::mirrored_temporary(containment, spawn.pid).is_some(),
             ..ContainedFilter::default()
         };
         for descriptor in &mut spawn.descriptors {
@@ -229,7 +247,15 @@ impl FirstProcess {
 
         // Until `execve`, a core dump would hold the session's memory.
         rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-        afield_linux::seccomp::listen(&self.filter.build())
+
+        // Under a lower limit, pids soon wrap around.
+        let own = Pid::current().get();
+        let filter = ContainedFilter {
+            next_pids: own..own + own / NEXT_PIDS_DIVISOR,
+            lowest_pid: if own >= HIGH { HIGH } else { 0 },
+            ..self.filter.clone()
+        };
+        afield_linux::seccomp::listen(&filter.build())
     }
 
     /// Like `execvp`.

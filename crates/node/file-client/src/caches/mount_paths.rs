@@ -50,6 +50,15 @@ impl MountPaths {
         }
     }
 
+    /// Lists the pinned entries, each with its directory, name and inode.
+    pub fn all_pinned(&self) -> impl Iterator<Item = (u64, &[u8], u64)> {
+        self.pinned.iter().flat_map(|(directory, names)| {
+            names
+                .iter()
+                .map(|(name, entry)| (*directory, &**name, entry.inode))
+        })
+    }
+
     pub fn has_pinned(&self, directory: u64) -> bool {
         self.pinned.contains_key(&directory)
     }

@@ -47,6 +47,12 @@ impl Client {
             .collect()
     }
 
+    /// Lists the pinned directories that have a mount below them, each with its parent, name and inode.
+    pub fn pinned_directories(&self) -> impl Iterator<Item = (u64, &[u8], u64)> {
+        let pinned = self.caches.mount_paths.all_pinned();
+        pinned.filter(|(.., inode)| self.caches.kernel_cache.has_anchor_in(*inode))
+    }
+
     /// Lets home answer for a pinned entry again. It may have changed meanwhile.
     pub fn unpin(&mut self, directory: u64, name: &[u8], leads_to_mount: bool) {
         if !leads_to_mount {

@@ -5,6 +5,7 @@
 
 pub mod addresses;
 mod channel;
+pub mod locks;
 mod members;
 pub mod translator;
 
@@ -49,6 +50,8 @@ pub enum ToInit {
     Hold(Hold),
     /// Init is to answer this call.
     Call(MemberCall),
+    /// The job must end with 125, for this reason.
+    Fail(String),
 }
 
 /// The reasons for which a relay is stopped.

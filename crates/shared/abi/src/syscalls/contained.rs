@@ -3,6 +3,8 @@
 //! Without a tracer, a signal handler that lacks `SA_RESTART` can make any intercepted call fail with `EINTR`. So this column
 //! intercepts little, and never a call such as `stat`, `dup` or `fork`, whose failure shells take for an answer.
 
+use std::ops::Range;
+
 use afield_linux::Errno;
 use afield_linux::seccomp::{Action, Filter, Word};
 
@@ -32,6 +34,16 @@ const PROTOCOLS: [i32; 3] = [0, libc::IPPROTO_TCP, libc::IPPROTO_UDP];
 /// The bits that only the socket types above `SOCK_RAW` have. Raw IP sockets need a capability.
 const RARE_TYPES: u32 = 0b1100;
 
+/// The commands of `fcntl` for record locks.
+const LOCK_COMMANDS: [i32; 6] = [
+    libc::F_GETLK,
+    libc::F_SETLK,
+    libc::F_SETLKW,
+    libc::F_OFD_GETLK,
+    libc::F_OFD_SETLK,
+    libc::F_OFD_SETLKW,
+];
+
 impl Row {
     /// Returns how the call is handled in a contained job. The filter makes exceptions for some arguments.
     pub fn contained(&self) -> Contained {
@@ -41,7 +53,10 @@ impl Row {
         };
 
         match (self.number, self.handler, self.class) {
-            (nr::CONNECT | nr::LISTEN | nr::SENDTO | nr::FLOCK, ..)
+            (
+                nr::CONNECT | nr::LISTEN | nr::SENDTO | nr::FLOCK | nr::FCNTL | nr::KILL | nr::PIDFD_OPEN,
+                ..,
+            )
             | (nr::INOTIFY_INIT | nr::INOTIFY_INIT1 | nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH, ..) => {
                 Contained::Init
             }
@@ -102,6 +117,13 @@ pub struct ContainedFilter {
     pub streams: Vec<u32>,
     /// Those of `streams` that are sockets.
     pub sockets: Vec<u32>,
+    /// Whether the locks in the job's `TMPDIR` are also taken at home.
+    pub mirrors_locks: bool,
+    /// The pids that the job's first children will get. Shells test those while `SIGCHLD` arrives, so that is never intercepted. A
+    /// process at home that has one of them looks dead.
+    pub next_pids: Range<u32>,
+    /// No member has a lower pid. For the same reason, only a test for existence is intercepted from here on.
+    pub lowest_pid: u32,
 }
 
 impl ContainedFilter {
@@ -126,6 +148,12 @@ impl ContainedFilter {
 
         if row.number == nr::FCNTL && self.shares_directory {
             for command in [libc::F_GETFL, libc::F_SETFL] {
+                filter.rule(&[second.is(command as u32)], Action::Notify);
+            }
+        }
+
+        if row.number == nr::FCNTL && self.mirrors_locks {
+            for command in LOCK_COMMANDS {
                 filter.rule(&[second.is(command as u32)], Action::Notify);
             }
         }
@@ -171,8 +199,25 @@ impl ContainedFilter {
                 return notify_for(filter, &self.sockets);
             }
 
+            (nr::KILL | nr::PIDFD_OPEN, _) => {
+                let Range { start, end } = self.next_pids;
+                // Other targets are groups.
+                let is_process = [first.is_at_least(1), !first.is_at_least(1 << 31)];
+                filter.rule(
+                    &[is_process[0], !first.is_at_least(self.lowest_pid)],
+                    Action::Notify,
+                );
+                if row.number == nr::KILL {
+                    filter.rule(
+                        &[first.is_at_least(start), !first.is_at_least(end)],
+                        Action::Allow,
+                    );
+                    filter.rule(&[is_process[0], is_process[1], second.is(0)], Action::Notify);
+                }
+            }
+
             (_, Contained::Inherited) => return notify_for(filter, &self.sockets),
-            (_, Contained::Init) => return filter.otherwise(Action::Notify),
+            (number, Contained::Init) if number != nr::FCNTL => return filter.otherwise(Action::Notify),
             (_, Contained::Same) => {
                 return filter::by_rules(filter, row, filter::action_for(row.class), filter::action_for);
             }
@@ -180,13 +225,15 @@ impl ContainedFilter {
             (_, Contained::OwnAccount(errno) | Contained::Never(errno)) => {
                 return filter.otherwise(Action::Fail(errno));
             }
-            (_, Contained::Node) if row.rules.iter().any(|rule| matches!(rule.class, Class::Never(_))) => {
+            (_, Contained::Node | Contained::Init)
+                if row.rules.iter().any(|rule| matches!(rule.class, Class::Never(_))) =>
+            {
                 return filter::by_rules(filter, row, Action::Allow, |class| match class {
                     Class::Never(errno) => Action::Fail(errno),
                     _ => Action::Allow,
                 });
             }
-            (_, Contained::Node) => {}
+            (_, Contained::Node | Contained::Init) => {}
         }
         filter.otherwise(Action::Allow)
     }
