@@ -64,15 +64,16 @@ pub(crate) fn renew_recorded_except(
     }
 
     // A record ends when its file gets another time.
-    renew(&files, Vec::new(), |_| false)?;
+    renew(&files, Vec::new(), SystemTime::UNIX_EPOCH, |_| false)?;
     Ok(notice(&files))
 }
 
 /// Renews the `stale` files, and those that were modified after them among the tracked and the `edited` files, unless one `is_result` of the job.
-/// Returns them all.
+/// Returns them all. They get times after `latest`, which a node whose clock is ahead may have given its outputs.
 pub(crate) fn renew(
     stale: &BTreeSet<PathBuf>,
     edited: Vec<PathBuf>,
+    latest: SystemTime,
     is_result: impl Fn(&Path) -> bool,
 ) -> Result<BTreeSet<PathBuf>, RenewalError> {
     let dated = |file: &Path| Some((file.metadata().ok()?.modified().ok()?, file.to_owned()));
@@ -93,7 +94,7 @@ pub(crate) fn renew(
     );
     files.retain(|(_, file)| is_editable(file));
 
-    let mut next = SystemTime::now();
+    let mut next = SystemTime::now().max(latest + STEP);
     for (time, file) in &files {
         // A time in the future is new enough, and one that has changed just now must not go back.
         if *time < next && dated(file).is_some_and(|(now, _)| now == *time) {

@@ -357,8 +357,9 @@ impl CachePolicy {
     /// Returns whether another process may have changed the data of `inode` without the node's knowledge.
     pub fn has_unseen_change(&self, inode: u64) -> bool {
         let changes = [ForeignChange::Data(inode), ForeignChange::Unknown];
-        (self.session.as_ref())
-            .is_some_and(|session| session.has_missed(true) && changes.iter().any(|it| session.missed(it).is_some()))
+        (self.session.as_ref()).is_some_and(|session| {
+            session.has_missed(true) && changes.iter().any(|it| session.missed(it).is_some())
+        })
     }
 
     /// Returns a sequence number that separates existing fanotify watches from later ones. Call before

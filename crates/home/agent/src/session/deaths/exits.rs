@@ -169,9 +169,7 @@ impl Deaths {
 
     /// Keeps a job from ending before home's clock has passed the times of its files. The next edit would look older than those.
     fn delay_exit(&self, first: &Arc<DeputyEntry>) -> Result<(), SessionError> {
-        let on_node = self.link.latest_time(&self.export.resources());
-        let time =
-            self.export.files().latest_date().max(on_node.unwrap_or_default()) + Duration::from_nanos(1);
+        let time = self.export.latest_time() + Duration::from_nanos(1);
         if file_clock::reach(time) {
             return Ok(());
         }

@@ -12,6 +12,7 @@ mod unused_volumes;
 mod volume_projects;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use afield_abi::mapped_files::MappedFiles;
 use afield_dial::mounts::MountSnapshot;
@@ -65,6 +66,12 @@ impl Export {
     /// Returns whether jobs can write to directories of the node.
     pub fn changes_node(&self) -> bool {
         !self.resources().writable_directories().is_empty()
+    }
+
+    /// Returns the latest time that jobs can have given a file so far, at home or on the node.
+    pub fn latest_time(&self) -> Duration {
+        let on_node = self.link.latest_time(&self.resources());
+        self.files.latest_date().max(on_node.unwrap_or_default())
     }
 
     pub fn guard(&self) -> &Arc<Guard> {

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use afield_coordination::events::Kind;
 use afield_file_service::files::stale_reads::{edited_since, find, is_result};
@@ -86,7 +87,8 @@ impl Outages {
         };
 
         let edited = edited_since(files, pending.position);
-        let renew = || stale_sources::renew(&pending.files, edited, |file| is_result(files, file));
+        let latest = SystemTime::UNIX_EPOCH + self.export.latest_time();
+        let renew = || stale_sources::renew(&pending.files, edited, latest, |file| is_result(files, file));
         let result = match session.change_for_nobody(renew) {
             Ok(renewed) if need_more => {
                 self.stale.lock().renewed.clone_from(&renewed);
