@@ -116,6 +116,7 @@ impl SimulatedAgent {
         let files = FileService::new(root, Some(coherence), Default::default(), options);
         let files = Arc::new(files.expect("a file service"));
         files.open_files.lock_leases.assume_checked();
+        files.names.spares.make_in(std::env::temp_dir());
         let budget = PrefetchBudget {
             answers_max: 1024,
             bytes_max: 1 << 20,

@@ -200,7 +200,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
         .ok_or_else(malformed)?;
     let size = head.size.get();
     let is_path = path.is_empty() || path[0] == b'/' && path.len() <= PATH_BYTES_MAX && !path.contains(&0);
-    if !is_path || i64::try_from(size).is_err() {
+    if !is_path || i64::try_from(size).is_err() || head.is_private > 1 {
         return Err(malformed());
     }
     let content_info = match head.form {

@@ -62,8 +62,12 @@ impl Client {
         };
         match Opcode::from_wire(header.opcode) {
             Some(Opcode::SetLock | Opcode::SetLockWait) => true,
-            Some(Opcode::NotifyReply) => DelegationRecord::read_from_prefix(body)
-                .is_ok_and(|(record, _)| matches!(Delegation::from_wire(record), Some(Delegation::Locks(_)))),
+            Some(Opcode::NotifyReply) => DelegationRecord::read_from_prefix(body).is_ok_and(|(record, _)| {
+                matches!(
+                    Delegation::from_wire(record),
+                    Some(Delegation::Locks(_) | Delegation::Clock(_))
+                )
+            }),
             // A close can free a removed file, or blocks that were allocated in advance.
             Some(Opcode::Release) => {
                 let stays_open = ReleaseRequest::read_from_prefix(body)

@@ -1,6 +1,7 @@
 //! Tests of requests that arrive after another process's change which their node has not seen.
 
 use std::fs;
+use std::process::Command;
 
 use afield_abi::fuse::{Opcode, OpenRequest, ROOT_INODE, ReplyHeader, WriteRequest};
 use afield_link::deferred::Delegation;
@@ -18,6 +19,13 @@ fn late_client() -> (Client, u64) {
     let inode = client.inode("main");
     give_back(&client, Delegation::Clock(0));
     (client, inode)
+}
+
+/// The changes of this process would count as the agent's.
+fn as_user(client: &Client, script: &str) {
+    let mut shell = Command::new("sh");
+    let status = test_support::run(shell.args(["-c", script]).current_dir(client.path("")));
+    assert!(status.unwrap().success());
 }
 
 fn give_back(client: &Client, delegation: Delegation) {
@@ -56,7 +64,7 @@ const SUCCEEDS: (Errno, bool) = (Errno::SUCCESS, false);
 #[test]
 fn only_the_view_of_a_request_decides() {
     let (client, inode) = late_client();
-    test_support::write(&client.path("main"), "saved");
+    as_user(&client, "printf saved > main");
     assert_eq!(open(&client, inode, REWRITE), ENDS_JOB);
     assert_eq!(
         serve(&client, Opcode::Unlink, ROOT_INODE, &[&z("main")]),
@@ -77,7 +85,7 @@ fn only_the_view_of_a_request_decides() {
 fn a_write_may_only_extend_the_file() {
     let (client, inode) = late_client();
     let handle = client.open(inode, libc::O_WRONLY).unwrap().handle;
-    test_support::write(&client.path("main"), "saved");
+    as_user(&client, "printf saved > main");
 
     for (offset, flags, expected) in [(4, 0, ENDS_JOB), (5, 0, SUCCEEDS), (0, libc::O_APPEND, SUCCEEDS)] {
         let write = WriteRequest {
@@ -98,12 +106,12 @@ fn a_write_may_only_extend_the_file() {
 #[test]
 fn an_open_of_a_moved_file_is_repeated_by_name() {
     let (client, inode) = late_client();
-    fs::rename(client.path("main"), client.path("kept")).unwrap();
+    as_user(&client, "mv main kept");
     for flags in [libc::O_RDONLY, libc::O_WRONLY | libc::O_APPEND, REWRITE] {
         assert_eq!(open(&client, inode, flags), (Errno::ESTALE, false));
     }
 
-    test_support::write(&client.path("main"), "saved");
+    as_user(&client, "printf saved > main");
     assert_eq!(open(&client, inode, REWRITE), ENDS_JOB);
     assert_eq!(fs::read(client.path("kept")).unwrap(), b"old");
 }
