@@ -22,18 +22,18 @@ count_waits() {
 
 edits() {
     mkdir tree
-    for name in replaced rewritten removed unread; do echo 1 > tree/$name; done
+    for name in replaced rewritten removed unread; do echo 1 > tree/$name.c; done
     start sh -c 'cat tree/re*' > /dev/null
     # The first job has to ask, which shows that such waits are counted.
     count_waits /tree > count
     (($(< count) > 0))
 
-    sed -i s/1/2/ tree/replaced
-    echo 33 > tree/rewritten
-    rm tree/removed
+    sed -i s/1/2/ tree/replaced.c
+    echo 33 > tree/rewritten.c
+    rm tree/removed.c
     start sh -c 'echo tree/*; cat tree/re*' > output
     count_waits /tree > count
-    equal "$(xargs < output)" 'tree/replaced tree/rewritten tree/unread 2 33'
+    equal "$(xargs < output)" 'tree/replaced.c tree/rewritten.c tree/unread.c 2 33'
     equal "$(< count)" 0
 }
 

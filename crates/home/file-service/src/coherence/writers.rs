@@ -8,7 +8,7 @@
 //!
 //! A probe takes a read lease, which no reader notices. That cannot tell a guest's writer from another, so home probes before it opens a
 //! file for a guest to write. If another process opens the file after that, it stays uncached until the guests have closed it. A write
-//! lease could tell, but would make a reader's `open` with `O_NONBLOCK` fail, such as tar's.
+//! lease could tell, but would make a reader's `open` with `O_NONBLOCK` fail, such as tar's. It is taken only once, when a process moves.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -199,6 +199,16 @@ impl Subscription {
         mark.writers()
     }
 
+    /// Tests whether `file`, which a process has brought along in a move, is the file's only open description.
+    ///
+    /// Nothing but a write lease can tell. Another process's `open` with `O_NONBLOCK` fails in the microseconds for which that is held.
+    pub fn probe_moved_writer(&self, mark: &Mark, file: BorrowedFd<'_>) {
+        let doubts = mark.writers_generation();
+        if mark.writers() != Writers::None && self.coherence.has_no_writers(file, true) == Ok(true) {
+            self.set_writers(mark, Writers::None, doubts);
+        }
+    }
+
     /// Records that a file which home has just created has no other writers. A process that
     /// has opened it in the microseconds since then goes unnoticed until it calls `write` or closes the file.
     pub fn note_creation(&self, mark: &Mark) {
@@ -240,7 +250,7 @@ pub(crate) fn has_writer(session: Option<&Subscription>, file: BorrowedFd<'_>) -
 }
 
 /// Tests an open file for writers with a lease. If the file `is_writable`, any other open file counts as a writer, and the
-/// lease disturbs readers, so the file must have no name.
+/// lease disturbs readers.
 pub(crate) fn has_no_writers(
     session: Option<&Subscription>,
     file: BorrowedFd<'_>,

@@ -347,6 +347,13 @@ impl CachePolicy {
         }
     }
 
+    /// Tests for other writers beside `file`, which a process has brought along in a move.
+    pub(super) fn adopt_writer(&self, inode: &Arc<Inode>, file: BorrowedFd<'_>) {
+        if let (Some(session), Some(mark)) = (&self.session, self.watched(inode, None)) {
+            (self.tree.credentials).as_service(|| session.probe_moved_writer(&mark, file));
+        }
+    }
+
     /// Records that home has just created `inode`, which therefore has no other writers.
     pub(super) fn note_creation(&self, inode: &Arc<Inode>) {
         if let (Some(session), Some(mark)) = (&self.session, self.watched(inode, None)) {

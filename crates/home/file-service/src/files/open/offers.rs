@@ -3,7 +3,7 @@
 //! If the file were opened again, watchers would see `IN_CLOSE_WRITE` before it is complete. The original would also count as
 //! another writer, so that the node could not cache the file. Its mode may not even permit another open.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -147,6 +147,10 @@ impl OpenFiles {
         let (OfferedFile { file, flags, .. }, pin) = (offers.swap_remove(index), inode.pin());
         Some(self.tree.descriptor_of(inode).and_then(|reached| {
             self.tree.inodes.restore(inode, &reached);
+            // Appends are never cached.
+            if !flags.contains(OFlags::WRONLY | OFlags::APPEND) {
+                self.cache.adopt_writer(inode, file.as_fd());
+            }
             self.opened(pin, Box::new(file), flags & OPEN_FLAGS, false, None)
         }))
     }
