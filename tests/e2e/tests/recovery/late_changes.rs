@@ -162,3 +162,34 @@ fn a_waiting_open_spares_a_file_that_was_put_aside() {
         "old\njob\n",
     );
 }
+
+/// With the timer lengthened, the stall counts as a short one.
+fn writes_after(script: &str, mode: &str, check: &str, expected: &str) {
+    let first = "write('first', 'x'); sync = open('main', 'a'); write('log', 'old\\n'); os.fsync(sync.fileno()); os.stat('log')";
+    let change = format!("begin(); write('log', 'job\\n', {mode:?}); os.fsync(sync.fileno())");
+    succeeds(
+        across_outage(OWN, script, &[first, &change], true),
+        check,
+        expected,
+    );
+}
+
+variants! {
+    a_free_name_gets_a_new_file {
+        after_a_backup: writes_after("mv log kept", "w", "cat kept log", "old\njob\n");
+        after_a_removal: writes_after("rm log", "w", "cat log", "job\n");
+        for_an_append: writes_after("rm log", "a", "cat log", "job\n");
+    }
+}
+
+/// Another thread of the formatter has truncated its file, and has yet to write.
+#[test]
+fn a_collision_leaves_no_other_source_empty() {
+    let first = format!(
+        "write('other.py', 'my other work\\n'); {READ}; emptied = open('other.py', 'w'); os.fsync(log.fileno())"
+    );
+    let change = "begin(); write('main', text.upper()); os.fsync(log.fileno())";
+    let (arena, outcome) = across_outage(OWN, SAVE, &[&first, change], false);
+    assert_eq!(arena.output("cat other.py"), "my other work\n");
+    expect_collision((arena, outcome));
+}

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use afield_file_service::files::is_compiled;
 use afield_text::{counted, error_text, printable, shell_word};
 use afield_undelivered::stale_reads::StaleReads;
 use rustix::fs::{Access, AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
@@ -83,15 +84,25 @@ pub(crate) fn renew(
     };
 
     let roots = BTreeSet::from_iter(stale.iter().filter_map(|file| checkout_of(file)));
+    // An output that keeps its time is at worst made again, but one that gets a new time could overtake its source.
+    let edited = edited.into_iter().filter(|file| !is_compiled(file));
     let others = roots
         .iter()
         .flat_map(|root| tracked(root, |_| true))
         .chain(edited);
-    files.extend(
-        others
-            .filter_map(|file| dated(&file))
-            .filter(|(time, file)| *time >= first && !is_result(file)),
-    );
+    let later = others
+        .filter_map(|file| dated(&file))
+        .filter(|(time, _)| *time >= first);
+    let (results, later): (Vec<_>, Vec<_>) =
+        later.partition(|(_, file)| !stale.contains(file) && is_result(file));
+    files.extend(later);
+
+    // A stale object file must stay older than a source that the job has edited, and a source that the job has generated older than the user's.
+    let (mut files, sources): (Vec<_>, Vec<_>) = files.into_iter().partition(|(_, file)| is_compiled(file));
+    if !files.is_empty() {
+        files.extend(BTreeSet::from_iter(results));
+    }
+    files.extend(sources);
     files.retain(|(_, file)| is_editable(file));
 
     let mut next = SystemTime::now().max(latest + STEP);

@@ -10,7 +10,7 @@
 //! The node gives a request a former view if its guest has read the file before a delayed change, and not since.
 //!
 //! So that logs can be shared and rotated, the rule does not apply to appends, to writes at or beyond the end, or to open files that were
-//! only renamed or removed. Nor does it apply to writes under a lock on the file, to stores to a mapping, or to Python's bytecode. Inherited
+//! only renamed or removed. Nor does it apply to writes under a lock on the file, to stores to a mapping, or to untracked compiled files. Inherited
 //! descriptors do not pass through here. Where events are lost or missing, the file's ctime decides.
 
 use std::collections::BTreeSet;
@@ -30,6 +30,7 @@ use afield_sync::Mutex;
 use rustix::fs::{OFlags, Statx};
 
 use super::decode::RequestCursor;
+use super::disclosure::is_compiled;
 use super::inodes::{Inode, InodeIdentity};
 use super::{Tree, bytecode, own_changes};
 use crate::coherence::{ForeignChange, Missed, Subscription};
@@ -67,8 +68,8 @@ enum Target<'a> {
     Entry(u64, &'a CStr),
     /// The same, but only the name.
     Source(u64, &'a CStr),
-    /// The file that the guest opens, if it truncates that.
-    Opened { truncates: bool },
+    /// The file that the guest opens with these flags.
+    Opened(OFlags),
 }
 
 /// One request's examination.
@@ -132,10 +133,10 @@ impl LateChanges {
         let (header, is_late) = (request.header, self.is_late());
         let targets = targets(opcode, request)?;
         // Another thread reads the events as they come. Doing so for each write and each read-only open would cost more than those.
-        let is_frequent = matches!(
-            targets,
-            [Some(Target::Data(..) | Target::Opened { truncates: false }), _]
-        );
+        let is_frequent = match &targets {
+            [Some(Target::Opened(flags)), _] => !flags.intersects(OFlags::ACCMODE | OFlags::TRUNC),
+            [target, _] => matches!(target, Some(Target::Data(..))),
+        };
         if !session.has_missed(is_late || !is_frequent) && !is_late {
             return None;
         }
@@ -150,7 +151,7 @@ impl LateChanges {
             Target::Data(inode, offset) => trial.data(inode, offset),
             Target::Entry(directory, name) => trial.entry((directory, name), true),
             Target::Source(directory, name) => trial.entry((directory, name), false),
-            Target::Opened { truncates } => trial.open(header.inode, truncates, is_deferred(&header)),
+            Target::Opened(flags) => trial.open(header.inode, flags, is_deferred(&header)),
         })
     }
 
@@ -200,7 +201,7 @@ fn targets(opcode: Opcode, mut request: RequestCursor<'_>) -> Option<[Option<Tar
             let truncates = open.flags & libc::O_TRUNC as u32 != 0;
             let is_awaited =
                 header.pid != Pid::NONE && open.open_flags & OPEN_ASYNC == 0 && !is_deferred(&header);
-            (truncates || is_awaited).then_some(Target::Opened { truncates })?
+            (truncates || is_awaited).then_some(Target::Opened(OFlags::from_bits_retain(open.flags)))?
         }
         Opcode::Create => {
             let flags = OFlags::from_bits_retain(request.record::<CreateRequest>().ok()?.flags);
@@ -269,10 +270,10 @@ impl Trial<'_> {
         self.collision(missed, (directory, name))
     }
 
-    fn open(&self, id: u64, truncates: bool, is_deferred: bool) -> Option<Verdict> {
+    fn open(&self, id: u64, flags: OFlags, is_deferred: bool) -> Option<Verdict> {
         let inode = self.tree.inodes.get(id).ok()?;
         let (directory, name) = (inode.parent()?, inode.name()?);
-        if truncates
+        if flags.contains(OFlags::TRUNC)
             && let Some(collision) = self.entry((directory, &name), true).or_else(|| self.data(id, 0))
         {
             return Some(collision);
@@ -281,16 +282,31 @@ impl Trial<'_> {
         let renamed = ForeignChange::Name(directory, name.to_bytes().into());
         let missed = [renamed, ForeignChange::Names(directory), ForeignChange::Unknown];
         let missed = missed.iter().find_map(|change| self.session.missed(change))?;
-        if self
-            .status((directory, &name))
-            .is_some_and(|it| inode.identity.matches(&it))
+        let (named, opened) = (self.status((directory, &name)), self.tree.stat(&inode).ok());
+        if named
+            .zip(opened)
+            .is_some_and(|(named, opened)| InodeIdentity::of(&named) == InodeIdentity::of(&opened))
         {
             return None;
         }
 
-        // A deferred open would truncate a file that has been put aside, or write the job's results to one without a name.
-        let collision = self.collision(missed, (directory, &name))?;
-        Some(if is_deferred { collision } else { Verdict::Moved })
+        // However short the delay, a job must not write to a file that has been put aside, nor lose its results with one that was removed.
+        let is_put_aside = opened.is_some_and(|it| it.stx_nlink > 0);
+        let collision = self.collision(missed, (directory, &name));
+        match is_deferred {
+            false if flags.intersects(OFlags::ACCMODE) && (named.is_none() || is_put_aside) => {
+                Some(Verdict::Moved)
+            }
+            false => collision.map(|_| Verdict::Moved),
+            // A free name is [made again](super::open).
+            true if named.is_some() && is_put_aside => collision.or_else(|| {
+                Some(describe(
+                    self.tree.shown_path(directory, Some(&name)),
+                    "at the same time",
+                ))
+            }),
+            true => collision,
+        }
     }
 
     fn status(&self, (directory, name): (u64, &CStr)) -> Option<Statx> {
@@ -325,7 +341,11 @@ impl Trial<'_> {
     fn collision(&self, missed: Missed, (directory, name): (u64, &CStr)) -> Option<Verdict> {
         let is_late = self.is_late || matches!(missed, Missed::Unseen(age) if age > DELAY_MAX.get());
         let path = self.tree.shown_path(directory, Some(name));
-        if bytecode::is_cache(self.tree, directory) || !is_late && !self.late.is_tracked(path.clone()) {
+        let is_at_stake = match is_late {
+            true => !is_compiled(&path) || self.late.is_tracked(path.clone()),
+            false => self.late.is_tracked(path.clone()),
+        };
+        if bytecode::is_cache(self.tree, directory) || !is_at_stake {
             return None;
         }
 
@@ -334,8 +354,12 @@ impl Trial<'_> {
             Missed::Unseen(_) if is_late => "while the job's change was delayed",
             Missed::Unseen(_) => "at the same time",
         };
-        Some(Verdict::Collision(format!(
-            "cannot change {path:?}: another process has changed it {when}"
-        )))
+        Some(describe(path, when))
     }
+}
+
+fn describe(path: PathBuf, when: &str) -> Verdict {
+    Verdict::Collision(format!(
+        "cannot change {path:?}: another process has changed it {when}"
+    ))
 }

@@ -23,6 +23,7 @@
 //! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
 //! | `deferred`, `collisions` | changes acknowledged before they are executed; other processes' changes at the same time |
 //! | `late_changes`, `own_changes` | changes that the link has delayed, and who has changed a file last |
+//! | `truncations` | the former contents of sources that a job has emptied and not yet written |
 //! | `bytecode` | Python's cache, which other processes may remove at any time |
 //! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
 //! | `dates` | the times that a node has chosen for its changes |
@@ -95,6 +96,7 @@ pub(crate) mod sys;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tree;
+mod truncations;
 mod used_directories;
 mod working_directory;
 mod write_behind;
@@ -133,7 +135,7 @@ use decode::{Reply, RequestCursor};
 pub use deferred::Deferral;
 use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
-pub use disclosure::{Index, ReadIndex};
+pub use disclosure::{Index, ReadIndex, is_compiled};
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 pub use names::Names;
@@ -283,6 +285,7 @@ pub struct FileService {
     /// Requests that the node has already acknowledged.
     pub deferral: Deferral,
     pub used_directories: used_directories::UsedDirectories,
+    pub truncations: truncations::Truncations,
     delegations: Delegations,
     changes: Changes,
     dates: dates::Dates,
@@ -323,6 +326,7 @@ impl FileService {
             deferral: Deferral::new(&tree, &cache, options.speculates),
             used_directories: used_directories::UsedDirectories::new(&tree),
             delegations: Delegations::new(&tree, &cache),
+            truncations: truncations::Truncations::new(&tree, &cache, &open_files),
             changes: Changes::default(),
             dates: dates::Dates::default(),
             free_space: Default::default(),
@@ -600,6 +604,7 @@ impl FileService {
         };
 
         let (whole, dating) = (request.clone(), self.dates.begin(&self.tree, opcode, request));
+        self.truncations.note(opcode, request.clone());
         let outcome = match self.dispatch(opcode, request, reply) {
             Err(errno) if collisions::is_redundant_removal(opcode, &header, errno) => Outcome::Reply,
             Err(errno) => {

@@ -26,12 +26,13 @@ const REREAD_TIME: Duration = Duration::from_secs(60);
 const ANCESTORS_MAX: usize = 64;
 
 type Entry = (u64, Box<[u8]>);
+type SuspectsByName = HashMap<Box<[u8]>, Suspect>;
 
 #[derive(Debug, Default)]
 pub(super) struct OldVersions {
     has_any: AtomicBool,
     /// By directory and name, since the new version may be another file.
-    suspects: Mutex<HashMap<u64, HashMap<Box<[u8]>, Suspect>>, rank::FuseTable>,
+    suspects: Mutex<HashMap<u64, SuspectsByName>, rank::FuseTable>,
 }
 
 #[derive(Debug)]

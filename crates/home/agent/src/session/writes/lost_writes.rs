@@ -195,6 +195,31 @@ impl Writes {
         })
     }
 
+    /// Puts back the sources that `job` has emptied and not yet written. Returns what its message must add.
+    fn undo_truncations(&self, job: Pid) -> String {
+        let guests = Vec::from_iter(
+            self.guests
+                .all_deputies()
+                .iter()
+                .filter(|it| it.job == job)
+                .map(|it| it.pid),
+        );
+        let mut text = String::new();
+        for undone in self.export.files().truncations.undo(|pid| guests.contains(&pid)) {
+            match undone {
+                // The job's later writes apply to an empty copy.
+                Ok(request) => {
+                    let header = afield_rerun::fence::parse(&request);
+                    header.inspect(|(header, ..)| _ = self.salvage(header, &request, false));
+                }
+                Err((path, error)) => {
+                    text += &strip_os_error_codes(&format!(". It has left {path:?} empty: {error}"))
+                }
+            }
+        }
+        text
+    }
+
     /// Ends the job of guest `pid`, and begins to save the changes that the node has yet to send.
     pub(crate) fn deferred_request_failed(&self, pid: Pid, text: &str) {
         // The store is not encrypted.
@@ -223,7 +248,8 @@ impl Writes {
             }
             false => "",
         };
-        let advice = format!(". What it has written since {saved}. Run the job again{remedy}");
+        let emptied = self.undo_truncations(job);
+        let advice = format!(". What it has written since {saved}{emptied}. Run the job again{remedy}");
         self.end_job_with(pid, text, &advice);
     }
 

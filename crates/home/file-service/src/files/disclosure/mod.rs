@@ -21,13 +21,13 @@ mod markers;
 mod names;
 
 use std::collections::HashSet;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use afield_link::contents::{PRIVATE_BYTES_MAX, is_private_mode};
 use afield_sync::Mutex;
-use rustix::fs::Statx;
+use rustix::fs::{Mode, OFlags, Statx};
 
 use self::checkouts::Checkouts;
 pub use self::checkouts::{Index, ReadIndex};
@@ -77,11 +77,21 @@ impl Subject {
     }
 
     fn is_compiled(&self) -> bool {
-        // An executable may be a script, with a token in it.
-        let is_binary =
-            || quiet::reopen(self.descriptor.as_fd()).is_some_and(|it| is_toolchain_file(it.as_fd()));
-        names::is_compiled(&self.path) || u32::from(self.stat.stx_mode) & libc::S_IXUSR != 0 && is_binary()
+        names::is_compiled(&self.path) || is_program(self.descriptor.as_fd(), &self.stat)
     }
+}
+
+/// An executable that is no such program may be a script, with a token in it.
+fn is_program(file: BorrowedFd<'_>, stat: &Statx) -> bool {
+    u32::from(stat.stx_mode) & (libc::S_IFMT | libc::S_IXUSR) == libc::S_IFREG | libc::S_IXUSR
+        && quiet::reopen(file).is_some_and(|it| is_toolchain_file(it.as_fd()))
+}
+
+/// Returns whether the file at `path` is the output of a compiler or a linker.
+pub fn is_compiled(path: &Path) -> bool {
+    let file = || rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    names::is_compiled(path)
+        || file().is_ok_and(|file| stat_descriptor(&file).is_ok_and(|it| is_program(file.as_fd(), &it)))
 }
 
 /// Returns whether only its owner may read a file.
@@ -197,6 +207,13 @@ impl Disclosure {
             && is_private(stat)
             && stat.stx_size <= PRIVATE_BYTES_MAX
             && !matches!(kind(), Some(Kind::Installed | Kind::Tracked))
+    }
+
+    /// Returns whether `inode` is tracked, or has the name of a program's source.
+    pub(super) fn is_source(&self, inode: &Arc<Inode>) -> bool {
+        let is_source =
+            |it: Subject| names::is_source(&it.path) || self.checkouts.is_tracked(&it.path, &self.markers);
+        self.describe(inode).is_some_and(is_source)
     }
 
     fn describe(&self, inode: &Arc<Inode>) -> Option<Subject> {

@@ -7,19 +7,23 @@
 //!   of the former file, an empty one takes its place, with another inode number and mode. That is right only for an open that truncates,
 //!   and only if the kernel has reported the deletion: a file that was renamed must get the job's data.
 //!
-//! An open for appending also finds a log that a process has rotated within its directory.
+//! But if the node has not seen that the name is free, an open that truncates or appends comes after that, and makes a new file. An open for
+//! appending also finds a log that a process has rotated within its directory.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::fuse::{OpenReply, OpenRequest, RequestHeader};
 use afield_link::deferred::is_deferred;
+use afield_link::invalidation::Change;
 use afield_link::lock_leases::OPEN_LEASE;
 use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::{Inode, OpenFiles, Result};
+use crate::coherence::ForeignChange;
+use crate::files::bytecode;
 use crate::files::credentials::with_umask;
 
 /// The pause between attempts to open a file that is being executed, and their number.
@@ -35,6 +39,9 @@ impl OpenFiles {
         record: OpenRequest,
     ) -> Result<OpenReply> {
         let open = || self.open_past_own_lease(header, inode, record);
+        if is_deferred(header) && record.flags & (libc::O_TRUNC | libc::O_APPEND) as u32 != 0 {
+            self.make_again(header.pid, inode)?;
+        }
         let mut result = open();
         if !is_deferred(header) {
             return result;
@@ -60,6 +67,39 @@ impl OpenFiles {
             }
             result => result,
         }
+    }
+
+    /// Makes a new file stand for `inode`, if another process has freed its name unknown to the node. FUSE does not tell whether the guest
+    /// has asked for that, but nearly every such open does.
+    fn make_again(&self, pid: Pid, inode: &Arc<Inode>) -> Result<()> {
+        let (Some(session), Some(parent), Some(name)) =
+            (self.cache.coherence(), inode.parent(), inode.name())
+        else {
+            return Ok(());
+        };
+        let change = ForeignChange::Name(parent, name.to_bytes().into());
+        if !session.has_missed(true)
+            || session.missed(&change).is_none()
+            || bytecode::is_cache(&self.tree, parent)
+        {
+            return Ok(());
+        }
+
+        let (layers, directory) = (self.tree.layers_for(pid), self.tree.descriptor(parent)?);
+        let like = self.tree.stat(inode).map(|it| it.stx_mode & 0o777);
+        let mode = like.or_else(|_| layers.stat(&directory.file).map(|it| it.stx_mode & 0o644))?;
+        let mode = Mode::from_raw_mode(mode.into());
+        let file = match with_umask(0, || layers.create(&directory.entry(&name), OFlags::WRONLY, mode)) {
+            Err(Errno::EXIST) => return Ok(()),
+            made => made?.0,
+        };
+
+        drop(inode.take_descriptor());
+        self.tree.inodes.substitute(inode, file);
+        self.cache.invalidate(inode.id);
+        let (directory, name) = (parent, name.to_bytes());
+        session.notify_other(&*self.tree.inodes, Change::Name { directory, name });
+        Ok(())
     }
 
     /// Records the name that `inode` now has in its former directory.
