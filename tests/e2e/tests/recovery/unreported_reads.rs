@@ -162,12 +162,14 @@ fn a_job_at_home_renews_the_listed_files() {
     arena.stop_relay();
     // The pause exceeds the delay from which a change counts as late.
     arena.prepare("echo new > early; sleep 1.1");
-    kill_process(guest, Signal::USR1).unwrap();
-    until_named(&arena, "reads early");
-    mark_time(&arena);
+    for state in ["reads early", "reads done"] {
+        kill_process(guest, Signal::USR1).unwrap();
+        until_named(&arena, state);
+    }
     arena.start_relay(&[]);
-    until("the report", || (!renewed(&arena).is_empty()).then_some(()));
-    arena.run(&arena.afield_script("true")).expect_exit(0);
+    arena.output(
+        "is_listed() { find .. -path '*/stale-reads/*' -size +0 2> /dev/null | grep -q .; }; await is_listed",
+    );
     kill_agent(&arena, &job, true);
 
     mark_time(&arena);
