@@ -38,6 +38,10 @@ use crate::coherence::{ForeignChange, Missed, Subscription};
 /// The age from which a request or a change is late.
 pub(super) const DELAY_MAX: Timer = Timer::new("late-changes", Duration::from_secs(1), Duration::ZERO);
 
+/// The age of a change from which a waiting open is repeated by name. The kernel repeats it only once, so a name that another process
+/// keeps removing would otherwise give the guest `ESTALE`.
+const STALL_MIN: Duration = Duration::from_millis(200);
+
 /// Why a request is refused.
 #[derive(Debug)]
 pub(super) enum Verdict {
@@ -290,11 +294,14 @@ impl Trial<'_> {
             return None;
         }
 
-        // However short the delay, a job must not write to a file that has been put aside, nor lose its results with one that was removed.
+        // A job must not write to a file that has been put aside, nor lose its results with one that was removed.
+        let has_stalled = matches!(missed, Missed::Unseen(age) if age > STALL_MIN);
         let is_put_aside = opened.is_some_and(|it| it.stx_nlink > 0);
         let collision = self.collision(missed, (directory, &name));
         match is_deferred {
-            false if flags.intersects(OFlags::ACCMODE) && (named.is_none() || is_put_aside) => {
+            false
+                if has_stalled && flags.intersects(OFlags::ACCMODE) && (named.is_none() || is_put_aside) =>
+            {
                 Some(Verdict::Moved)
             }
             false => collision.map(|_| Verdict::Moved),
