@@ -96,6 +96,7 @@ impl<'a> Delivery<'a> {
         step(self.server, Sending::Later, |client| client.handle_changes(news));
         self.server.programs.note_changes(self.server, &changes);
         self.invalidate(true);
+        home::cached_opens::note_applied(self.server);
         self.server.note_moved(directories, &changes);
         Ok(())
     }

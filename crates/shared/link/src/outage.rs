@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use afield_linux::Pid;
+use afield_linux::{Pid, Timer};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ pub struct WaitingCall {
 }
 
 /// A change that takes this long to reach a node has met an outage, even if neither side has noticed one.
-pub const LATE_MS: u64 = 1000;
+pub const LATE: Timer = Timer::new("late-news", Duration::from_secs(1), Duration::ZERO);
 
 /// Maximum number of files in one [`CachedOpens`].
 pub const CACHED_OPENS_MAX: usize = 8192;

@@ -36,6 +36,13 @@ pub fn prepare(mut arena: Arena, options: &str) -> Arena {
     arena
 }
 
+/// Like [`prepare`], but any delay of a change counts as an outage.
+pub fn impatient(mut arena: Arena, options: &str) -> Arena {
+    arena.shorten_timer("late-changes");
+    arena.shorten_timer("late-news");
+    prepare(arena, options)
+}
+
 /// Starts a script at home, whose arguments run a command on the node.
 pub fn start(arena: &Arena, script: &str) -> Running {
     let mut job =

@@ -3,7 +3,7 @@
 use afield_e2e::{Arena, Mode, Outcome, require, script, variants};
 use rustix::process::{Signal, kill_process};
 
-use crate::common::outage::{prepare, until_named};
+use crate::common::outage::{impatient, prepare, until_named};
 
 const OWN: &str = "--own=. --contain";
 
@@ -17,11 +17,13 @@ const READ: &str = "write('first', 'x'); log = open('log', 'a'); held = open('ma
 /// and any other after it.
 fn across_outage(options: &str, script: &str, steps: &[&str], is_tracked: bool) -> (Arena, Outcome) {
     let mut arena = Arena::new(Mode::TCP);
-    match is_tracked {
-        true => arena.lengthen_timers("late-changes"),
-        false => arena.shorten_timer("late-changes"),
-    }
-    let mut arena = prepare(arena, "");
+    let mut arena = match is_tracked {
+        true => {
+            arena.lengthen_timers("late-changes,late-news");
+            prepare(arena, "")
+        }
+        false => impatient(arena, ""),
+    };
     arena.write("steps.py", script!("late_changes/steps.py"));
     arena.prepare("echo old | tee main log");
     if is_tracked {
@@ -37,8 +39,7 @@ fn across_outage(options: &str, script: &str, steps: &[&str], is_tracked: bool) 
     let guest = until_named(&arena, "step 1");
 
     arena.stop_relay();
-    // The pause exceeds the delay from which the link counts as stalled.
-    arena.prepare(&format!("{script}; sleep 0.2"));
+    arena.prepare(script);
     kill_process(guest, Signal::USR1).unwrap();
     until_named(&arena, if steps.len() > 2 { "step 2" } else { "step begun" });
     arena.start_relay(&[]);
@@ -192,4 +193,43 @@ fn a_collision_leaves_no_other_source_empty() {
     let (arena, outcome) = across_outage(OWN, SAVE, &[&first, change], false);
     assert_eq!(arena.output("cat other.py"), "my other work\n");
     expect_collision((arena, outcome));
+}
+
+/// Runs a job that reads a tracked file, and overwrites it after a save. The link is sound, and the job runs `meanwhile`.
+fn saves_between(save: &str, meanwhile: &str) -> (Arena, Outcome) {
+    require(&["git"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.lengthen_timers("late-changes,late-news,stalls");
+    let arena = prepare(arena, "");
+    arena.write("steps.py", script!("late_changes/steps.py"));
+    arena.prepare("echo old > main; git init -q; git add main; mkfifo go");
+
+    let mut job = arena.afield_script(r#"exec python3 steps.py "$@""#);
+    let last = format!("{meanwhile}; write('main', text.upper()); os.fsync(log.fileno())");
+    job.arguments.extend(["sh", READ, &last].map(Into::into));
+    let job = arena.start(&job);
+    let guest = until_named(&arena, "step 1");
+
+    arena.prepare(save);
+    kill_process(guest, Signal::USR1).unwrap();
+    if meanwhile.contains("'go'") {
+        arena.prepare("echo > go");
+    }
+    let outcome = job.wait();
+    (arena, outcome)
+}
+
+const SYNC: &str = "os.fsync(log.fileno())";
+
+variants! {
+    on_a_sound_link {
+        a_save_in_place_survives: expect_collision(saves_between(SAVE, SYNC));
+        a_save_by_renaming_survives: expect_collision(saves_between(REPLACE, SYNC));
+        a_job_that_home_has_told_may_write: succeeds(saves_between(SAVE, "read('go')"), "cat main", "OLD\n");
+        another_process_may_write: succeeds(
+            saves_between(SAVE, &format!("{SYNC}; os.system('echo other > main'); exit()")),
+            "cat main",
+            "other\n",
+        );
+    }
 }

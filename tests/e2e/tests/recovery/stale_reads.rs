@@ -3,7 +3,7 @@
 use afield_e2e::{Arena, Mode, Outcome, require, script, variants};
 use rustix::process::{Signal, kill_process};
 
-use crate::common::outage::{mark_time, patient_node, prepare, renewed, until_named};
+use crate::common::outage::{impatient, mark_time, patient_node, renewed, until_named};
 
 /// The files that the job opens after [`EDITS`] has changed them.
 const STALE: [&str; 5] = ["backed-up", "checked-out", "d/moved", "in-place", "renamed"];
@@ -85,8 +85,13 @@ const MAKEFILE: &str = "build/out: gen.c\n\tcp gen.c $@\ngen.c: gen.y\n\tcp gen.
 /// Runs `steps` in a contained job with these `options`. The link is cut after the first, and is back after the second, before which home runs
 /// `edit`. Returns the job's output, and then that of a build in another job.
 fn build_across_outage(options: &str, edit: &str, steps: [&str; 3]) -> String {
+    build_with_status(options, edit, steps, 0)
+}
+
+/// Like [`build_across_outage`], for a first job that ends with `status`.
+fn build_with_status(options: &str, edit: &str, steps: [&str; 3], status: i32) -> String {
     require(&["make"]);
-    let mut arena = prepare(Arena::new(Mode::TCP), ",volumes=yes");
+    let mut arena = impatient(Arena::new(Mode::TCP), ",volumes=yes");
     arena.write("steps.py", script!("late_changes/steps.py"));
     arena.write("Makefile", MAKEFILE);
     arena.prepare("echo old > gen.y; cp gen.y gen.c");
@@ -103,15 +108,15 @@ fn build_across_outage(options: &str, edit: &str, steps: [&str; 3]) -> String {
     let guest = until_named(&arena, "step 1");
 
     arena.stop_relay();
-    // The pause exceeds the delay from which a change counts as late.
-    arena.prepare(&format!("{edit}; sleep 1.1"));
+    arena.prepare(edit);
     kill_process(guest, Signal::USR1).unwrap();
     until_named(&arena, "step 2");
     arena.start_relay(&[]);
     kill_process(guest, Signal::USR1).unwrap();
 
     let outcomes = [job.wait(), arena.run(&in_job(&arena, "make -s; cat build/out"))];
-    outcomes.iter().for_each(|outcome| outcome.expect_exit(0));
+    outcomes[0].expect_exit(status);
+    outcomes[1].expect_exit(0);
     arena.expect_clean();
     outcomes
         .iter()
@@ -136,6 +141,17 @@ fn an_output_that_is_written_after_the_outage_is_built_again() {
     let write = "os.fsync(sync.fileno()); write('build/out', text)";
     assert_eq!(
         build_across_outage("--own=.", EDIT, [HOLD, "text = read('gen.c')", write]),
+        "new\n"
+    );
+}
+
+#[test]
+fn the_output_of_a_job_that_has_collided_is_built_again() {
+    let write =
+        "os.fsync(sync.fileno()); write('build/out', text); write('gen.c', text); os.fsync(sync.fileno())";
+    let steps = [HOLD, "text = read('gen.c')", write];
+    assert_eq!(
+        build_with_status("--node-volume=build", EDIT, steps, 125),
         "new\n"
     );
 }
@@ -167,7 +183,7 @@ fn the_next_build_in_the_same_job_has_the_edit() {
 /// The job's writes arrive late, so home invalidates their times.
 #[test]
 fn the_changes_of_the_job_itself_are_not_reported() {
-    let mut arena = prepare(Arena::new(Mode::TCP), "");
+    let mut arena = impatient(Arena::new(Mode::TCP), "");
     arena.write("steps.py", script!("late_changes/steps.py"));
     let mut job = arena.afield_script(r#"exec python3 steps.py "$@""#);
     job.arguments.splice(2..2, ["--own=.", "--quiet"].map(Into::into));
@@ -181,7 +197,6 @@ for n in range(200): write(f'f{n}', 'old'); write(f'f{n}', 'new'); read(f'f{n}')
     arena.stop_relay();
     kill_process(guest, Signal::USR1).unwrap();
     until_named(&arena, "step begun");
-    arena.prepare("sleep 1.1");
     arena.start_relay(&[]);
     kill_process(guest, Signal::USR1).unwrap();
 

@@ -3,11 +3,17 @@
 use afield_e2e::{Arena, Mode, Running, script, until, variants};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::outage::{kill_agent, mark_time, prepare, renewed, until_named};
+use crate::common::outage::{impatient, kill_agent, mark_time, prepare, renewed, until_named};
 
 /// Starts a job with a volume, which has the files in its cache. Returns it with its guest.
 fn start(options: &[&str]) -> (Arena, Running, Pid) {
-    let arena = prepare(Arena::with_pause_points(Mode::TCP), ",volumes=yes");
+    start_in(
+        prepare(Arena::with_pause_points(Mode::TCP), ",volumes=yes"),
+        options,
+    )
+}
+
+fn start_in(arena: Arena, options: &[&str]) -> (Arena, Running, Pid) {
     arena.write("reads.py", script!("stale_reads/reads.py"));
     // Beside the others, `unseen` could be prefetched.
     arena.prepare(
@@ -158,10 +164,9 @@ fn without_an_outage_nothing_is_renewed() {
 /// The agent dies before the reader has ended.
 #[test]
 fn a_job_at_home_renews_the_listed_files() {
-    let (mut arena, job, guest) = start(&["--contain"]);
+    let (mut arena, job, guest) = start_in(impatient(Arena::new(Mode::TCP), ",volumes=yes"), &["--contain"]);
     arena.stop_relay();
-    // The pause exceeds the delay from which a change counts as late.
-    arena.prepare("echo new > early; sleep 1.1");
+    arena.prepare("echo new > early");
     for state in ["reads early", "reads done"] {
         kill_process(guest, Signal::USR1).unwrap();
         until_named(&arena, state);

@@ -172,6 +172,8 @@ pub fn start_job(
     }
     drop(reservations);
 
+    // A job that home has ended reports no exit.
+    session.outages.renew_for(pid);
     session.outages.settle_unreported_reads()?;
 
     PausePoint::AgentStart.reach();

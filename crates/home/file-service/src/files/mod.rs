@@ -371,6 +371,9 @@ impl FileService {
             answer = Reply::new(reply, request.header.unique);
             result = self.execute(opcode, &mut whole.clone(), &mut answer);
         }
+        if let (Some(Opcode::Open), Err(Errno::STALE)) = (opcode, &result) {
+            self.deferral.collisions.late.expect_retry(&whole.header);
+        }
         if matches!(result, Ok(Outcome::Reply) | Err(_)) && self.is_barrier(whole.clone()) {
             self.cache.revalidate_for_lock();
         }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_link::invalidation::Change;
-use afield_link::outage::{CachedOpens, LATE_MS};
+use afield_link::outage::{CachedOpens, LATE};
 use afield_link::wall_clock::now_ms;
 use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags};
@@ -66,7 +66,7 @@ impl CachedFiles {
 
 /// Returns the paths at home of the `cached` files whose changes may not have reached a node that was last heard at `contact_ms`.
 pub fn changed_since(files: &FileService, cached: &CachedFiles, contact_ms: u64) -> Vec<PathBuf> {
-    let since_ms = contact_ms.saturating_sub(LATE_MS);
+    let since_ms = contact_ms.saturating_sub(LATE.get().as_millis() as u64);
     let Some(missed) = Missed::read(files, 0, since_ms, contact_ms) else {
         return Vec::new();
     };
@@ -85,7 +85,7 @@ pub fn find(files: &FileService, opens: &CachedOpens) -> Vec<(PathBuf, bool)> {
     let now_ms = now_ms() as u64;
     let stale = opens.files.iter().filter_map(|&(inode, opened_ms)| {
         let (path, changed_ms) = missed.first_change(&files.tree, inode, opens.contact_ms)?;
-        let is_late = opens.was_away || changed_ms.saturating_add(LATE_MS) <= now_ms;
+        let is_late = opens.was_away || changed_ms.saturating_add(LATE.get().as_millis() as u64) <= now_ms;
         (changed_ms <= opened_ms).then_some((path, is_late))
     });
     stale.collect()

@@ -20,9 +20,9 @@ impl Client {
         self.view
     }
 
-    /// Returns the files that guests have open for reading and writing.
-    pub fn updated_inodes(&self) -> impl Iterator<Item = u64> {
-        (self.write_behind.inodes()).filter(|inode| self.write_behind.is_mappable(*inode))
+    /// Returns whether a guest has `inode` open for reading and writing.
+    pub fn is_being_updated(&self, inode: u64) -> bool {
+        self.write_behind.is_mappable(inode)
     }
 
     /// Makes the next `open` of `inode` wait for home, and so for the changes that home has made until then.

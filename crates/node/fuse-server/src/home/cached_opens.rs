@@ -8,25 +8,22 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode};
 use afield_file_client::FormerView;
 use afield_file_client::request::Request;
-use afield_fuse_device::tables::{HashMap, HashSet};
+use afield_fuse_device::tables::HashMap;
 use afield_link::carrier::Status;
 use afield_link::invalidation::{Change, Stamp};
-use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens, LATE_MS};
-use afield_linux::Pid;
+use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens, LATE};
+use afield_linux::{Pid, Timer};
 use afield_sync::{Mutex, rank};
 
-use super::old_versions::{OldVersions, reads};
+use super::old_versions::{Delay, OldVersions, Reads, reads};
 use super::readers::Readers;
 use crate::FuseServer;
 
 /// How long an open is remembered, not counting outages. An invalidation can wait behind file data on a fading link.
 const RETAINED_TIME: Duration = Duration::from_secs(60);
 
-/// The delay of an invalidation, besides a round trip, from which the link counts as stalled.
-const STALL_MIN: Duration = Duration::from_millis(50);
-
-/// How long before such a stall a guest's read still matters. An earlier one races with the change natively too.
-const RECENT_TIME: Duration = Duration::from_secs(10);
+/// The delay of an invalidation, besides that of a sound link, from which the link counts as stalled.
+const STALL_MIN: Timer = Timer::new("stalls", Duration::from_millis(50), Duration::ZERO);
 
 /// The silence from which an exit may be one during an outage.
 const SILENCE_MIN: Duration = Duration::from_millis(200);
@@ -50,7 +47,7 @@ pub(super) struct Recorder {
 /// A file's latest opens for reading.
 #[derive(Debug)]
 struct Opens {
-    any: Instant,
+    all: Reads,
     /// The latest that was answered without home, unless it has been reported.
     cached: Option<Instant>,
 }
@@ -98,13 +95,19 @@ impl Recorder {
     /// Records a request, which the node has answered if it `is_cached`.
     pub(super) fn note(&self, request: &Request<'_>, is_cached: bool) {
         if request.opcode == Opcode::Open && request.record().is_ok_and(reads) {
-            let (any, mut state) = (Instant::now(), self.state.lock());
-            let opens = state
-                .opens
-                .entry(request.header.inode)
-                .or_insert(Opens { any, cached: None });
-            (opens.any, opens.cached) = (any, is_cached.then_some(any).or(opens.cached));
+            let (thread, now, mut state) = (request.header.pid, Instant::now(), self.state.lock());
+            let opens = state.opens.entry(request.header.inode).or_insert_with(|| Opens {
+                all: Reads::new(thread, now),
+                cached: None,
+            });
+            opens.all.add(thread, now);
+            opens.cached = is_cached.then_some(now).or(opens.cached);
         }
+    }
+
+    /// Records that a guest begins to receive from home.
+    pub(super) fn note_receive(&self) {
+        self.old_versions.note_synchronization();
     }
 }
 
@@ -123,7 +126,7 @@ pub(super) fn needs_examination(server: &FuseServer, request: &Request<'_>) -> b
         ..
     } = &server.home.cached_opens;
     readers.has_any() && is_execution(request)
-        || request.opcode == Opcode::Open && old_versions.may_concern(server, request.header.inode)
+        || request.opcode == Opcode::Open && old_versions.concerns(server, request.header.inode)
 }
 
 /// Call before the client gets a request by a thread of a job. Returns the view that the request must have, unless that is the present one.
@@ -167,31 +170,35 @@ pub fn note_changes(server: &FuseServer, stamp: Stamp, changes: &[Change<'_>]) {
         return;
     };
     let (recorder, was_away) = (&server.home.cached_opens, was_away(server));
-    let delay_ms = link.peer_wall_ms.unwrap_or(0).saturating_sub(stamp.time_ms);
-    let (delay, is_late) = (Duration::from_millis(delay_ms), was_away || delay_ms >= LATE_MS);
-    let is_delayed = is_late || delay >= STALL_MIN + link.round_trip.unwrap_or_default().1;
+    let held_up = Duration::from_millis(link.peer_wall_ms.unwrap_or(0).saturating_sub(stamp.time_ms));
+    let delay = match held_up {
+        _ if was_away || held_up >= LATE.get() => Delay::Outage,
+        _ if held_up >= STALL_MIN.get() => Delay::Stall,
+        _ => Delay::None,
+    };
 
     let mut state = recorder.state.lock();
-    if !is_delayed {
-        state.position = stamp.position;
-        return;
+    if delay > Delay::None {
+        let start = Instant::now().checked_sub(held_up + STALL_MIN.get());
+        state.report(start.filter(|_| delay == Delay::Stall), &link, was_away);
+        server.home.sender.wake();
     }
-
-    let start = Instant::now().checked_sub(delay + STALL_MIN).filter(|_| !is_late);
-    state.report(start, &link, was_away);
     state.position = stamp.position;
-    let earliest = start.and_then(|start| start.checked_sub(RECENT_TIME));
-    let recent = state
-        .opens
-        .iter()
-        .filter(|(_, opens)| Some(opens.any) >= earliest);
-    let read = HashSet::from_iter(recent.map(|(inode, _)| *inode));
-    drop(state);
 
-    if recorder.old_versions.suspect(server, changes, (&read, is_late)) {
+    let opens = (
+        |inode| Some(state.opens.get(&inode)?.all),
+        state.opens.keys().copied(),
+    );
+    let is_any_used = recorder.old_versions.suspect(server, (changes, delay), opens);
+    drop(state);
+    if is_any_used && delay > Delay::None {
         recorder.readers.follow();
     }
-    server.home.sender.wake();
+}
+
+/// Call when the client has the changes.
+pub fn note_applied(server: &FuseServer) {
+    server.home.cached_opens.old_versions.applied(server);
 }
 
 /// Call before a guest's exit is reported.
@@ -259,5 +266,5 @@ pub(super) fn tick(server: &FuseServer) {
 
     let mut state = recorder.state.lock();
     state.contact = link.and_then(|link| now.checked_sub(link.silent));
-    state.opens.retain(|_, opens| Some(opens.any) >= oldest);
+    state.opens.retain(|_, opens| Some(opens.all.time) >= oldest);
 }

@@ -299,6 +299,7 @@ pub fn set_acl(server: &Arc<FuseServer>, pid: Pid, inode: u64, acl: &[u8]) -> Op
 
 /// Records that a guest reads from a pipe, socket or terminal at home.
 pub fn note_receive(server: &Arc<FuseServer>) {
+    server.home.cached_opens.note_receive();
     step(server, Sending::Later, Client::handle_synchronization);
 }
 

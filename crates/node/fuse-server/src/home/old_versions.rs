@@ -1,14 +1,23 @@
-//! Follows the processes that may rely on a file's old version, because the link has delayed another process's change to it.
+//! Follows the processes that may rely on a file's old version, although the node has seen another process's change to it.
 //!
-//! A formatter can read a file during an outage, wait in `fsync`, and overwrite the file when the node has long seen the change. Such a
-//! request gets the [view](FormerView) from before the change, so that home refuses it. A process is cleared by reading the file
-//! again, and so are its ancestors. One that has started since needs only that some process has done so. Home decides whether the change
-//! was real, so a wrong suspicion costs nothing but a few frames.
+//! A formatter can read a file, wait for home in `fsync`, and overwrite the file when the news of a save has arrived. Such a request gets the
+//! [view](FormerView) from before the change, so that home refuses it. Home decides whether the change was real, so a wrong suspicion costs
+//! nothing but a few frames.
+//!
+//! | the news was | suspect are |
+//! |---|---|
+//! | on time | the processes that have read the file, unless guests have since taken a lock or received from home, which can tell them of the change |
+//! | delayed | also all others, since a shell may write what its child has read |
+//!
+//! A process is cleared by reading the new version, and so are its ancestors. One that has started since needs only that some process has done so.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{Opcode, Rename2Request, RenameRequest, SetAttributesRequest, WriteRequest, set_flag};
+use afield_abi::fuse::{
+    CreateRequest, Opcode, Rename2Request, RenameRequest, SetAttributesRequest, WriteRequest, set_flag,
+};
 use afield_file_client::request::Request;
 use afield_file_client::{Client, FormerView};
 use afield_fuse_device::tables::{HashMap, HashSet};
@@ -18,34 +27,89 @@ use afield_sync::{Mutex, rank};
 
 use crate::FuseServer;
 
-/// How long a file stays suspect after a stall of under a second, or after a process has read it again.
+/// Unless there was an outage, how long before a change a read still matters, and how long the file then stays suspect.
 const SHORT_TIME: Duration = Duration::from_secs(10);
+
+/// How long a file stays suspect after a process has read it again.
 const REREAD_TIME: Duration = Duration::from_secs(60);
+
+/// How long after its replacement a file may still be opened by a guest that has just looked it up.
+const OPENING_TIME: Duration = Duration::from_secs(1);
+
+/// The number of a file's latest readers that are remembered.
+const READERS_MAX: usize = 8;
 
 /// Maximum number of ancestors that a read clears.
 const ANCESTORS_MAX: usize = 64;
 
+/// The number of a directory's suspects up to which those are searched for an inode, rather than all of its entries.
+const SEARCHED_MAX: usize = 64;
+
 type Entry = (u64, Box<[u8]>);
-type SuspectsByName = HashMap<Box<[u8]>, Suspect>;
+
+/// How long the link has held the news of a change up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Delay {
+    None,
+    Stall,
+    Outage,
+}
+
+/// A file's latest opens for reading.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reads {
+    pub time: Instant,
+    /// By their IDs in the sandbox, latest first.
+    threads: [Pid; READERS_MAX],
+}
+
+impl Reads {
+    pub fn new(thread: Pid, time: Instant) -> Self {
+        let threads = [thread; READERS_MAX];
+        Self { time, threads }
+    }
+
+    pub fn add(&mut self, thread: Pid, time: Instant) {
+        self.time = time;
+        if !self.threads.contains(&thread) {
+            self.threads.rotate_right(1);
+            self.threads[0] = thread;
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct OldVersions {
     has_any: AtomicBool,
+    state: Mutex<State, rank::FuseTable>,
+    /// When a guest has last begun to receive from home, or to take a lock.
+    synchronized: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
     /// By directory and name, since the new version may be another file.
-    suspects: Mutex<HashMap<u64, SuspectsByName>, rank::FuseTable>,
+    suspects: HashMap<u64, HashMap<Box<[u8]>, Suspect>>,
+    /// The former entries of the files that have lost them.
+    replaced: HashMap<u64, Entry>,
+    /// The entries whose invalidation the kernel may not have applied. A read may still give the old version.
+    unsettled: HashSet<Entry>,
+    is_applying: bool,
 }
 
 #[derive(Debug)]
 struct Suspect {
-    view: FormerView,
+    view: u64,
+    delay: Delay,
     since: Instant,
     until: Option<Instant>,
     /// The guests at that time. A later job has not read the old version.
-    guests: std::sync::Arc<[Pid]>,
-    /// The processes that have read the new one, and their ancestors.
+    guests: Arc<[Pid]>,
+    reads: Option<Reads>,
+    /// Whether the file was open for reading and writing, and so may have been read without a request.
+    was_open: bool,
+    /// The processes that have read the new version, and their ancestors.
     cleared: HashSet<Pid>,
-    /// Whether the file was only open. A lock then shows that the guest coordinates with the other writer.
-    was_only_open: bool,
 }
 
 /// What a request does to the files that it names.
@@ -56,61 +120,92 @@ enum Use {
 }
 
 impl OldVersions {
-    /// Records the files among `changes` that guests have read, or are updating. Call before the changes are applied. Returns whether there are any.
+    /// Records the files among `changes` that guests have `read`, or are updating. Returns whether there are any. Call before the
+    /// changes are applied, and then [`applied`](Self::applied).
     pub fn suspect(
         &self,
         server: &FuseServer,
-        changes: &[Change<'_>],
-        (read, is_late): (&HashSet<u64>, bool),
+        (changes, delay): (&[Change<'_>], Delay),
+        (read, all_read): (impl Fn(u64) -> Option<Reads>, impl Iterator<Item = u64> + Clone),
     ) -> bool {
-        let guests: std::sync::Arc<[Pid]> = server.context.guests.lock().pids().into();
-        let client = server.tree.cached();
-        let (updated, cache) = (HashSet::from_iter(client.updated_inodes()), client.kernel_cache());
+        let (client, now) = (server.tree.cached(), Instant::now());
+        let read = |inode| read(inode).filter(|it| delay == Delay::Outage || now - it.time < SHORT_TIME);
+        let is_open = |inode| delay > Delay::None && client.is_being_updated(inode);
+        let in_use = |inode| {
+            let entry =
+                (read(inode).is_some() || is_open(inode)).then(|| client.kernel_cache().entry_of(inode));
+            Some((entry??, inode, false))
+        };
 
         let mut changed = Vec::new();
         for change in changes {
             match *change {
-                Change::Everything => changed.extend(read.union(&updated)),
-                Change::Contents { inode } => changed.push(inode),
-                Change::Name { directory, name } => changed.extend(cache.cached_entry(directory, name)),
-                Change::Attributes { .. } => {}
+                Change::Everything if delay > Delay::None => {
+                    changed.extend(all_read.clone().filter_map(in_use))
+                }
+                Change::Contents { inode } => changed.extend(in_use(inode)),
+                Change::Name { directory, name } => {
+                    let inode = client.kernel_cache().cached_entry(directory, name);
+                    changed.extend(
+                        inode
+                            .filter(|it| *it != 0)
+                            .map(|it| ((directory, name.into()), it, true)),
+                    );
+                }
+                Change::Everything | Change::Attributes { .. } => {}
             }
         }
-        changed.retain(|inode| !guests.is_empty() && (read.contains(inode) || updated.contains(inode)));
-        let entries =
-            Vec::from_iter((changed.iter()).filter_map(|inode| Some((cache.entry_of(*inode)?, inode))));
-        let (number, now) = (client.view(), Instant::now());
+        let changed = Vec::from_iter(changed.into_iter().map(|it| (is_open(it.1), it)));
+        let view = client.view();
         drop(client);
+        let guests = (!changed.is_empty()).then(|| Arc::<[Pid]>::from(server.context.guests.lock().pids()));
+        let Some(guests) = guests.filter(|guests| !guests.is_empty()) else {
+            return false;
+        };
 
-        let mut suspects = self.suspects.lock();
-        for ((directory, name), inode) in entries {
-            let names = suspects.entry(directory).or_default();
-            let unread = names.get(&name).filter(|it| it.cleared.is_empty());
-            let view = FormerView {
-                number: unread.map_or(number, |it| it.view.number),
-                is_late: is_late || unread.is_some_and(|it| it.view.is_late),
-            };
-            let suspect = Suspect {
+        let (mut state, mut is_any_used) = (self.state.lock(), false);
+        for (was_open, (entry, inode, is_replaced)) in changed {
+            let names = state.suspects.entry(entry.0).or_default();
+            let earlier = names.remove(&entry.1).filter(Suspect::is_used);
+            let mut suspect = Suspect {
                 view,
+                delay,
                 since: now,
-                until: (!view.is_late).then(|| now + SHORT_TIME),
-                guests: guests.clone(),
+                until: None,
+                guests: Arc::clone(&guests),
+                reads: read(inode),
+                was_open,
                 cleared: HashSet::default(),
-                was_only_open: !read.contains(inode),
             };
-            names.insert(name, suspect);
+            earlier.inspect(|earlier| suspect.inherit(earlier));
+            suspect.begin(now);
+            is_any_used |= suspect.is_used();
+
+            names.insert(entry.1.clone(), suspect);
+            state.replaced.extend(is_replaced.then(|| (inode, entry.clone())));
+            state.unsettled.insert(entry);
         }
-        self.has_any.store(!suspects.is_empty(), Ordering::Release);
-        !changed.is_empty()
+        state.is_applying = true;
+        self.has_any.store(true, Ordering::Release);
+        is_any_used
+    }
+
+    /// Records that the client has the changes. The kernel may still be applying them.
+    pub fn applied(&self, server: &FuseServer) {
+        if self.has_any.load(Ordering::Acquire) {
+            let mut state = self.state.lock();
+            state.is_applying = false;
+            state.settle(&server.tree.cached());
+        }
+    }
+
+    pub fn note_synchronization(&self) {
+        *self.synchronized.lock() = Some(Instant::now());
     }
 
     /// Returns whether a request for `inode` has to be [examined](Self::examine).
-    pub fn may_concern(&self, server: &FuseServer, inode: u64) -> bool {
-        self.has_any.load(Ordering::Acquire) && {
-            let parents = server.tree.cached().kernel_cache().parents(inode);
-            let suspects = self.suspects.lock();
-            parents.iter().any(|directory| suspects.contains_key(directory))
-        }
+    pub fn concerns(&self, server: &FuseServer, inode: u64) -> bool {
+        self.has_any.load(Ordering::Acquire) && self.state.lock().find(&server.tree.cached(), inode).is_some()
     }
 
     /// Records a request by thread `tid` of `job`. Returns the view that it must have, if it overwrites a file whose old version it may know.
@@ -120,39 +215,48 @@ impl OldVersions {
         request: &Request<'_>,
         (tid, job): (Pid, Pid),
     ) -> Option<FormerView> {
-        if !self.has_any.load(Ordering::Acquire) {
-            return None;
-        }
         if matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait) {
-            self.retain(|suspect| !suspect.was_only_open);
+            self.note_synchronization();
+            // The guest coordinates with the other writers of its open files.
+            self.retain(|suspect| suspect.reads.is_some() || !suspect.was_open);
         }
+        let how = self.has_any.load(Ordering::Acquire).then(|| use_of(request))??;
 
-        let how = use_of(request)?;
-        let is_by_name = request.opcode.changes_names();
-        let entries = (is_by_name || self.may_concern(server, request.header.inode))
-            .then(|| entries_of(&server.tree.cached(), request))??;
+        let (mut state, inode) = (self.state.lock(), request.header.inode);
+        let client = server.tree.cached();
+        state.settle(&client);
+        let is_replaced = state.replaced.contains_key(&inode) && state.present(&client, inode).is_none();
+        let entries = names_of(request).or_else(|| match how {
+            Use::Read => Some(vec![state.find(&client, inode)?]),
+            // A write to the former file destroys nothing.
+            Use::Overwrite => Some(vec![state.present(&client, inode)?]),
+        })?;
+        drop(client);
 
-        let mut suspects = self.suspects.lock();
-        let views = entries.into_iter().filter_map(|(directory, name)| {
-            let names = suspects.get_mut(&directory)?;
-            let suspect = names.get_mut(&name).filter(|it| it.guests.contains(&job))?;
-            let process = proc::Status::of(tid).ok()?.number("Tgid")?;
-
-            if how == Use::Read {
-                let lineage = std::iter::successors(Some(process), |pid| proc::parent(*pid));
-                if !suspect.cleared.contains(&process) {
-                    suspect.cleared.extend(lineage.take(ANCESTORS_MAX));
-                }
-                suspect.until.get_or_insert_with(|| Instant::now() + REREAD_TIME);
-                return None;
+        let mut overwritten = Vec::new();
+        for entry in entries {
+            let is_old = is_replaced || state.unsettled.contains(&entry);
+            let Some(names) = state.suspects.get_mut(&entry.0) else {
+                continue;
+            };
+            match names.get_mut(&entry.1).filter(|it| it.guests.contains(&job)) {
+                Some(suspect) if how == Use::Read && is_old => suspect.add_reader(request.header.pid),
+                Some(suspect) if how == Use::Read => suspect.clear(process_of(tid)?),
+                // Either the job ends now, or the file is its own from here on.
+                Some(_) => overwritten.extend(names.remove(&entry.1)),
+                None => {}
             }
+        }
+        drop(state);
 
-            let is_new = || proc::age_of(process).is_some_and(|age| age < suspect.since.elapsed());
-            let is_cleared = suspect.cleared.contains(&process) || !suspect.cleared.is_empty() && is_new();
-            // Either the job ends now, or the file is its own from here on.
-            names.remove(&name).filter(|_| !is_cleared).map(|it| it.view)
-        });
-        views.min_by_key(|view| view.number)
+        let synchronized = *self.synchronized.lock();
+        overwritten
+            .retain(|it| process_of(tid).is_some_and(|process| it.includes(server, process, synchronized)));
+        let suspect = overwritten.into_iter().min_by_key(|it| it.view)?;
+        Some(FormerView {
+            number: suspect.view,
+            is_late: suspect.delay == Delay::Outage,
+        })
     }
 
     /// Forgets what has expired, and what only ended jobs have read. Call once per second while home is in contact.
@@ -169,13 +273,108 @@ impl OldVersions {
     }
 
     fn retain(&self, stays: impl Fn(&Suspect) -> bool) {
-        let mut suspects = self.suspects.lock();
+        if !self.has_any.load(Ordering::Acquire) {
+            return;
+        }
+
+        let State {
+            suspects, replaced, ..
+        } = &mut *self.state.lock();
         suspects.retain(|_, names| {
             names.retain(|_, suspect| stays(suspect));
             !names.is_empty()
         });
+        replaced
+            .retain(|_, (directory, name)| suspects.get(directory).is_some_and(|it| it.contains_key(name)));
         self.has_any.store(!suspects.is_empty(), Ordering::Release);
     }
+}
+
+impl State {
+    fn settle(&mut self, client: &Client) {
+        if !self.is_applying && !client.is_invalidating() {
+            self.unsettled.clear();
+        }
+    }
+
+    /// Returns the suspect entry that `inode` has, or has lost.
+    fn find(&self, client: &Client, inode: u64) -> Option<Entry> {
+        self.present(client, inode)
+            .or_else(|| self.replaced.get(&inode).cloned())
+    }
+
+    fn present(&self, client: &Client, inode: u64) -> Option<Entry> {
+        let cache = client.kernel_cache();
+        cache.parents(inode).into_iter().find_map(|directory| {
+            let names = self.suspects.get(&directory)?;
+            let leads_to_inode = |name: &&[u8]| cache.cached_entry(directory, name) == Some(inode);
+            match names.len() {
+                ..=SEARCHED_MAX => Some((
+                    directory,
+                    names.keys().map(|it| &**it).find(leads_to_inode)?.into(),
+                )),
+                _ => cache.entry_of(inode).filter(|(_, name)| names.contains_key(name)),
+            }
+        })
+    }
+}
+
+impl Suspect {
+    fn is_used(&self) -> bool {
+        self.reads.is_some() || self.was_open
+    }
+
+    /// Starts the time for which the file stays suspect.
+    fn begin(&mut self, now: Instant) {
+        self.until = match self.is_used() {
+            true => (self.delay != Delay::Outage).then(|| now + SHORT_TIME),
+            false => Some(now + OPENING_TIME),
+        };
+    }
+
+    /// Takes over the readers of an `earlier` version of the file. A save by renaming changes its name twice.
+    fn inherit(&mut self, earlier: &Self) {
+        if earlier.cleared.is_empty() {
+            (self.view, self.delay) = (earlier.view, self.delay.max(earlier.delay));
+            (self.reads, self.was_open) = (self.reads.or(earlier.reads), self.was_open || earlier.was_open);
+        }
+    }
+
+    fn add_reader(&mut self, thread: Pid) {
+        let now = Instant::now();
+        self.reads.get_or_insert(Reads::new(thread, now)).add(thread, now);
+        self.begin(now);
+    }
+
+    fn clear(&mut self, process: Pid) {
+        if self.is_used() && !self.cleared.contains(&process) {
+            let lineage = std::iter::successors(Some(process), |pid| proc::parent(*pid));
+            self.cleared.extend(lineage.take(ANCESTORS_MAX));
+            self.until.get_or_insert_with(|| Instant::now() + REREAD_TIME);
+        }
+    }
+
+    /// Returns whether `process` may know only the old version. Guests were last `synchronized` with home at that time.
+    fn includes(&self, server: &FuseServer, process: Pid, synchronized: Option<Instant>) -> bool {
+        if !self.is_used() || self.cleared.contains(&process) {
+            return false;
+        }
+        if self.delay > Delay::None {
+            return self.cleared.is_empty()
+                || proc::age_of(process).is_none_or(|age| age >= self.since.elapsed());
+        }
+
+        let is_its_thread = |inner| {
+            let thread = server.context.guests.find_inner(inner);
+            thread.and_then(|it| process_of(it.tid)) == Some(process)
+        };
+        (self.reads)
+            .is_some_and(|it| synchronized < Some(it.time) && it.threads.into_iter().any(is_its_thread))
+    }
+}
+
+fn process_of(tid: Pid) -> Option<Pid> {
+    proc::Status::of(tid).ok()?.number("Tgid")
 }
 
 /// Returns whether an `open` with these `flags` lets the guest see the file's contents.
@@ -196,16 +395,16 @@ fn use_of(request: &Request<'_>) -> Option<Use> {
     overwrites.then_some(Use::Overwrite)
 }
 
-/// Returns the directory entries that a request uses.
-fn entries_of(client: &Client, request: &Request<'_>) -> Option<Vec<Entry>> {
+/// Returns the directory entries of a request that goes by name.
+fn names_of(request: &Request<'_>) -> Option<Vec<Entry>> {
     let inode = request.header.inode;
     let (record_bytes, directories) = match request.opcode {
         Opcode::Unlink => (0, vec![inode]),
-        Opcode::Create => (size_of::<afield_abi::fuse::CreateRequest>(), vec![inode]),
+        Opcode::Create => (size_of::<CreateRequest>(), vec![inode]),
         // Both records begin with the new directory.
         Opcode::Rename => (size_of::<RenameRequest>(), vec![inode, request.record().ok()?]),
         Opcode::Rename2 => (size_of::<Rename2Request>(), vec![inode, request.record().ok()?]),
-        _ => return Some(vec![client.kernel_cache().entry_of(inode)?]),
+        _ => return None,
     };
     let names = request.body().get(record_bytes..)?.split(|byte| *byte == 0);
     Some(directories.into_iter().zip(names.map(Box::from)).collect())

@@ -141,7 +141,7 @@ impl Deaths {
         // The deputy may have been killed just now.
         self.drains().exited(&self.link, self.export.files(), pid, status);
         if pid == deputy.job {
-            self.outages.renew_after(pid);
+            self.outages.renew_for(pid);
             self.guests.end_on_error(self.delay_exit(&deputy));
         }
         let may_have_hint = pid == deputy.job && self.finish_advice(&deputy);

@@ -1,6 +1,6 @@
 //! Makes the next build notice the edits that guests have missed, because they have opened a file from the cache while the link held its change up.
 //!
-//! Such files are [renewed](stale_sources) at once, again whenever a process ends that may have used them, and when a job ends. They stay
+//! Such files are [renewed](stale_sources) at once, again whenever a process ends that may have used them, and when a job starts or ends. They stay
 //! in the lasting list until the session has no job left, so that a later job does that if the session is lost.
 //!
 //! A stall of under a second counts only for tracked files. Nothing is done for a file that was already open or has been removed, a symbolic link
@@ -66,8 +66,8 @@ impl Outages {
         Ok(())
     }
 
-    /// Call when the first process of `job` has exited, before anything can learn of that.
-    pub(crate) fn renew_after(&self, job: Pid) {
+    /// Call before `job` starts, and when its first process has exited, before anything can learn of that.
+    pub(crate) fn renew_for(&self, job: Pid) {
         if self.stale.lock().files.is_empty() {
             return;
         }

@@ -109,6 +109,8 @@ fn an_open_of_a_moved_file_is_repeated_by_name() {
     as_user(&client, "mv main kept");
     for flags in [libc::O_RDONLY, libc::O_WRONLY | libc::O_APPEND, REWRITE] {
         assert_eq!(open(&client, inode, flags), (Errno::ESTALE, false));
+        // A second refusal would reach the program.
+        assert_eq!(open(&client, inode, libc::O_RDONLY), SUCCEEDS);
     }
 
     as_user(&client, "printf saved > main");
