@@ -67,6 +67,7 @@ ranks! {
     CachedOpensOrder,
     /// The FUSE server's tables of opens, lookups, threads and unsaved chunks.
     FuseTable,
+    OldVersions,
     /// Held while a write is recorded and sent.
     ReceiptOrder,
     RetainedFile,

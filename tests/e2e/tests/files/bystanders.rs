@@ -1,4 +1,4 @@
-//! What home does for a node's cache neither disturbs nor misleads other processes.
+//! Home's work for a node's cache neither disturbs nor misleads other processes.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;

@@ -165,7 +165,7 @@ fn a_regenerated_file_hides_no_later_edit() {
     );
 }
 
-/// As in `afield shell`, the job goes on after its reader.
+/// As in `afield shell`, the job continues after its reader.
 #[test]
 fn the_next_build_in_the_same_job_has_the_edit() {
     let compiler = "input(); text = open('gen.c').read(); print(flush=True); input(); open('build/out', 'w').write(text)";

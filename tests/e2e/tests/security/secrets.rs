@@ -95,7 +95,7 @@ fn expect_cache(arena: &Arena, count: usize) {
     assert_eq!(plain.len(), count, "{plain:?}");
 }
 
-/// What a program has read elsewhere follows it to a new node only if that is plainly no secret.
+/// A file that a program has read elsewhere is sent to a new node only if it is plainly no secret.
 fn traces(arena: &mut Arena) {
     prepare(
         arena,

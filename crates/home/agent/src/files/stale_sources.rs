@@ -145,7 +145,7 @@ fn set_time(file: &Path, time: SystemTime) -> io::Result<()> {
     }
 }
 
-/// Returns what the user is told about the renewal of `files`, if there are any.
+/// Returns the message about the renewal of `files`, if there are any.
 pub(crate) fn notice(files: &BTreeSet<PathBuf>) -> Option<String> {
     let shown = files
         .iter()

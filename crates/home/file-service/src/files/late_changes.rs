@@ -73,7 +73,7 @@ struct Retry {
     until: Instant,
 }
 
-/// What a request may destroy.
+/// The data that a request may destroy.
 enum Target<'a> {
     /// An open file's data from this offset on.
     Data(u64, u64),

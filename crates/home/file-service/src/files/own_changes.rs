@@ -1,4 +1,4 @@
-//! Remembers what a node has done to a file, so that its changes can be told from those of other processes.
+//! Records a node's changes to a file, to distinguish them from those of other processes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};

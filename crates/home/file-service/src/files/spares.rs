@@ -33,7 +33,7 @@ const INHERITED_ATTRIBUTES: [&CStr; 4] = [
     c"btrfs.compression",
 ];
 
-/// What a directory passes on to its new files.
+/// The attributes that new files inherit from a directory.
 #[derive(Debug, PartialEq, Eq)]
 struct Inheritance {
     /// The mount and the device, which differs between subvolumes.

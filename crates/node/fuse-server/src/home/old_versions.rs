@@ -81,7 +81,7 @@ impl Reads {
 #[derive(Debug, Default)]
 pub(super) struct OldVersions {
     has_any: AtomicBool,
-    state: Mutex<State, rank::FuseTable>,
+    state: Mutex<State, rank::OldVersions>,
     /// When a guest has last begun to receive from home, or to take a lock.
     synchronized: Mutex<Option<Instant>>,
 }
@@ -112,7 +112,7 @@ struct Suspect {
     cleared: HashSet<Pid>,
 }
 
-/// What a request does to the files that it names.
+/// A request's effect on the files that it names.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Use {
     Read,

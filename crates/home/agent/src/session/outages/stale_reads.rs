@@ -27,7 +27,7 @@ pub(super) struct Pending {
     files: BTreeSet<PathBuf>,
     /// The position of the first such change in the log of invalidations.
     position: u64,
-    /// Those that were renewed last, including the later edits.
+    /// The files that were renewed last, including the later edits.
     renewed: BTreeSet<PathBuf>,
 }
 

@@ -15,7 +15,7 @@ const NAMESAKE_DEPTHS: [usize; 2] = [2, 3];
 
 const GROUPS_MAX: usize = 1 << 14;
 
-/// What the files of a data set have in common. Reading tracked or public files says nothing about the ignored or private ones
+/// The properties that the files of a data set share. Reading tracked or public files says nothing about the ignored or private ones
 /// among them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Likeness {
@@ -33,7 +33,7 @@ struct Usage {
     sets: usize,
 }
 
-/// The files of one likeness that lie in a directory or, if they have the given name, at the given depth below it.
+/// The files with one [`Likeness`] that are in a directory or, if they have the given name, at the given depth below it.
 type Group = (PathBuf, Option<(OsString, usize)>, Likeness);
 
 #[derive(Debug, Default)]

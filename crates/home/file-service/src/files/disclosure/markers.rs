@@ -42,7 +42,7 @@ impl Markers {
         self.0.lock().renew()
     }
 
-    /// Returns whether `directory` has `marker`, or `None` if that cannot be told.
+    /// Returns whether `directory` has `marker`, or `None` if that is unknown.
     pub(super) fn has(&self, directory: &Path, marker: &str) -> Option<bool> {
         let (path, mut state) = (directory.join(marker), self.0.lock());
         state.renew();

@@ -40,7 +40,7 @@ use super::{Options, Tree, quiet};
 /// Maximum number of file versions that a session remembers by itself.
 const RECEIVED_MAX: usize = 1 << 16;
 
-/// What a prefetched `OPEN` may tell about a file's contents.
+/// The information about a file's contents that a prefetched `OPEN` may carry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Advance {
     #[default]
@@ -99,7 +99,7 @@ pub(super) fn is_private(stat: &Statx) -> bool {
     is_private_mode(stat.stx_mode.into())
 }
 
-/// What one session knows about the files that its jobs use.
+/// One session's record of the files that its jobs use.
 #[derive(Debug)]
 pub struct Disclosure {
     tree: Arc<Tree>,

@@ -111,7 +111,7 @@ pub struct Inode {
     watch: Mutex<Watch>,
     pub program: ExecutedVersion,
     pub own_changes: OwnChanges,
-    /// What prefetching has last been allowed to send of the contents.
+    /// The last decision about prefetching the contents.
     pub advance: Mutex<Advance>,
     /// The most recent read-only open of this inode.
     pub(super) reader: Mutex<Weak<OpenFile>>,
