@@ -13,16 +13,16 @@
 //! only renamed or removed. Nor does it apply to writes under a lock on the file, to stores to a mapping, or to untracked compiled files. Inherited
 //! descriptors do not pass through here. Where events are lost or missing, the file's ctime decides.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::ffi::{CStr, CString};
+use std::collections::BTreeSet;
+use std::ffi::CStr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use afield_abi::fuse::{
     AllocateRequest, CopyRangeRequest, CreateRequest, LockRequest, OPEN_ASYNC, Opcode, OpenRequest,
-    Rename2Request, RequestHeader, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    Rename2Request, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::is_deferred;
 use afield_linux::{Pid, Timer};
@@ -32,15 +32,12 @@ use rustix::fs::{OFlags, Statx};
 use super::decode::RequestCursor;
 use super::disclosure::is_compiled;
 use super::inodes::{Inode, InodeIdentity};
+use super::retries::Retries;
 use super::{Tree, bytecode, own_changes};
 use crate::coherence::{ForeignChange, Missed, Subscription};
 
 /// The age from which a request or a change is late.
 pub(super) const DELAY_MAX: Timer = Timer::new("late-changes", Duration::from_secs(1), Duration::ZERO);
-
-/// How long the kernel may take to repeat an open that has got `ESTALE`, and how many such opens are remembered.
-const RETRY_TIME: Duration = Duration::from_secs(5);
-const RETRIES_MAX: usize = 64;
 
 /// Why a request is refused.
 #[derive(Debug)]
@@ -62,15 +59,7 @@ pub(super) struct LateChanges {
     locked: Mutex<BTreeSet<(u64, u64)>>,
     /// The last file that was sought in its repository, and the result. Two writers of one file would otherwise cause a search each time.
     tracked: Mutex<(PathBuf, bool)>,
-    retries: Mutex<VecDeque<Retry>>,
-}
-
-/// An open that has got `ESTALE`. The kernel repeats it only once, so it must not be refused again.
-#[derive(Debug)]
-struct Retry {
-    pid: Pid,
-    entry: (u64, CString),
-    until: Instant,
+    pub(super) retries: Retries,
 }
 
 /// The data that a request may destroy.
@@ -101,7 +90,7 @@ impl LateChanges {
             contact_ns: AtomicU64::new(0),
             locked: Mutex::default(),
             tracked: Mutex::default(),
-            retries: Mutex::default(),
+            retries: Retries::new(tree),
         }
     }
 
@@ -138,43 +127,6 @@ impl LateChanges {
         Some(())
     }
 
-    /// Records that the `OPEN` with this `header` has failed with `ESTALE`.
-    pub(super) fn expect_retry(&self, header: &RequestHeader) -> Option<()> {
-        let pid = Some(header.pid).filter(|pid| *pid != Pid::NONE)?;
-        let entry = self.entry_of(header.inode)?;
-        let (until, mut retries) = (Instant::now() + RETRY_TIME, self.retries.lock());
-        retries.truncate(RETRIES_MAX - 1);
-        retries.push_front(Retry { pid, entry, until });
-        Some(())
-    }
-
-    /// Returns whether a request repeats such an `OPEN`. It is a `CREATE` if the name is free by now.
-    fn take_retry(&self, opcode: Opcode, request: &RequestCursor<'_>) -> bool {
-        let header = request.header;
-        let entry = match opcode {
-            Opcode::Open | Opcode::Create if self.retries.lock().is_empty() => None,
-            Opcode::Open => self.entry_of(header.inode),
-            Opcode::Create => request
-                .clone()
-                .entry_name()
-                .map(|name| (header.inode, name.into())),
-            _ => None,
-        };
-        let Some(entry) = entry else { return false };
-
-        let (now, mut retries) = (Instant::now(), self.retries.lock());
-        retries.retain(|it| now < it.until);
-        let index = retries
-            .iter()
-            .position(|it| it.pid == header.pid && it.entry == entry);
-        index.and_then(|index| retries.remove(index)).is_some()
-    }
-
-    fn entry_of(&self, inode: u64) -> Option<(u64, CString)> {
-        let inode = self.tree.inodes.get(inode).ok()?;
-        inode.parent().zip(inode.name())
-    }
-
     pub(super) fn judge(
         &self,
         session: &Subscription,
@@ -182,7 +134,7 @@ impl LateChanges {
         request: RequestCursor<'_>,
     ) -> Option<Verdict> {
         let (header, is_late) = (request.header, self.is_late());
-        let is_retry = self.take_retry(opcode, &request);
+        let is_retry = self.retries.take(opcode, &request);
         let targets = targets(opcode, request)?;
         // Another thread reads the events as they come. Doing so for each write and each read-only open would cost more than those.
         let is_frequent = match &targets {

@@ -88,6 +88,7 @@ pub(crate) mod quiet;
 mod quota_groups;
 mod rest;
 mod retained;
+mod retries;
 pub mod rights;
 mod shared;
 mod spares;
@@ -371,9 +372,12 @@ impl FileService {
             answer = Reply::new(reply, request.header.unique);
             result = self.execute(opcode, &mut whole.clone(), &mut answer);
         }
-        if let (Some(Opcode::Open), Err(Errno::STALE)) = (opcode, &result) {
-            self.deferral.collisions.late.expect_retry(&whole.header);
-        }
+        let retries = &self.deferral.collisions.late.retries;
+        match (opcode, &result) {
+            (Some(Opcode::Open | Opcode::GetAttributes), Err(Errno::STALE)) => retries.expect(&whole.header),
+            (Some(Opcode::Lookup), Ok(_)) => retries.note_lookup(&whole),
+            _ => None,
+        };
         if matches!(result, Ok(Outcome::Reply) | Err(_)) && self.is_barrier(whole.clone()) {
             self.cache.revalidate_for_lock();
         }

@@ -34,6 +34,7 @@ impl FileService {
     /// Like [`rest`](Self::rest) for a node that is out of reach. The files that it has not closed stay open.
     pub fn release(&self) -> ReleasedFiles {
         self.open_files.suspend_all();
+        self.deferral.collisions.late.retries.clear();
         ReleasedFiles {
             writable: self.cache.coherence().map(|it| it.rest()).unwrap_or_default(),
             inodes: self.tree.inodes.close_all(),
@@ -43,6 +44,7 @@ impl FileService {
     /// Closes the descriptors that remain when a session has ended.
     pub fn close(&self) {
         self.names.spares.clear();
+        self.deferral.collisions.late.retries.clear();
         self.deferral.sources.take_back(u64::MAX);
         self.release();
     }
