@@ -14,11 +14,8 @@ use clap::Args;
 pub struct Checkpoint {
     /// Process to save with its descendants; need not be started by afield
     pub pid: Pid,
-    /// Also save its descendants, which is the default
-    #[arg(long, hide = true)]
-    pub tree: bool,
     /// Leave out its descendants
-    #[arg(long, conflicts_with_all = ["tree", "exit"])]
+    #[arg(long, conflicts_with = "exit")]
     pub no_tree: bool,
     /// File to write [default: NAME-PID.checkpoint]
     #[arg(short, long, value_name = "FILE")]

@@ -356,8 +356,9 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
             "`{word}` is not a log level: error, warn, info, debug, trace or off, optionally per module (`afield_link=debug`)"
         ));
     }
-    let filter = parts.join(",").parse().map(super::log_aliases::expand);
-    filter
+    parts
+        .join(",")
+        .parse()
         .map_err(|error: tracing_subscriber::filter::ParseError| format!("`{text}` is not a filter: {error}"))
 }
 

@@ -10,7 +10,6 @@ pub mod environment;
 pub mod file;
 pub mod hosts;
 mod load;
-mod log_aliases;
 pub mod node_directories;
 pub mod node_storage;
 mod nodes;

@@ -144,9 +144,6 @@ shortcuts! {
     ChunksAhead "chunks-ahead",
 }
 
-/// Shortcuts of earlier releases, which settings may still name.
-const REMOVED: [&str; 1] = ["prefetch-new-directories"];
-
 impl Shortcut {
     /// Returns the shortcut that the ID of a [`Prefetch`](crate::frame::Kind::Prefetch) frame stands for.
     pub fn from_id(id: u64) -> Option<Self> {
@@ -193,7 +190,7 @@ impl FromStr for Shortcuts {
             found.copied().ok_or_else(|| UnknownShortcut(name.to_owned()))
         };
         text.split([',', ' '])
-            .filter(|name| !name.is_empty() && !REMOVED.contains(name))
+            .filter(|name| !name.is_empty())
             .map(find)
             .collect()
     }
@@ -212,7 +209,6 @@ mod tests {
             assert_eq!(Shortcut::from_id(shortcut as u64), Some(shortcut));
         }
         assert_eq!("".parse(), Ok(Shortcuts::NONE));
-        assert_eq!("prefetch-new-directories".parse(), Ok(Shortcuts::NONE));
         assert!("contents,fast".parse::<Shortcuts>().is_err());
     }
 }

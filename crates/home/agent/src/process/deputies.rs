@@ -380,7 +380,6 @@ impl DeputyEntry {
             adviser.count(Cause::HomeCall, operation, None);
         }
         tracing::trace!(
-            target: "afield_agent::session::requests",
             pid = %self.pid,
             cause = ?Cause::HomeCall,
             "waits: {}",
