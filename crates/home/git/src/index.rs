@@ -147,9 +147,8 @@ fn read_extensions(mut rest: &[u8], hash_bytes: usize) -> io::Result<Option<Spli
         match &signature {
             b"link" => {
                 let hash = body.split_off(..hash_bytes).ok_or_else(damaged)?;
-                let digits = hash.iter().map(|byte| format!("{byte:02x}"));
                 let shared = Split {
-                    shared_name: format!("sharedindex.{}", digits.collect::<String>()),
+                    shared_name: format!("sharedindex.{}", afield_text::hexadecimal(hash)),
                     deleted: read_bitmap(body)?,
                 };
                 split = hash.iter().any(|byte| *byte != 0).then_some(shared);

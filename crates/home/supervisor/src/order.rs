@@ -12,6 +12,7 @@ use afield_link::wire;
 use afield_linux::Pid;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::runtime::RuntimeDir;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 
 use crate::{Spread, sys};
@@ -75,30 +76,14 @@ impl Dispatch {
         }
     }
 
-    /// Encodes the parameters for starting the program on its node as one hexadecimal command-line argument.
+    /// Encodes the parameters for starting the program on its node as one command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
-        Ok(to_hex(&wire::encode(self)?))
+        Ok(CString::new(BASE64_STANDARD.encode(wire::encode(self)?)).unwrap_or_default())
     }
 
     pub(crate) fn decode(text: &[u8]) -> Option<Self> {
-        wire::decode(&from_hex(text)?).ok()
+        wire::decode(&BASE64_STANDARD.decode(text).ok()?).ok()
     }
-}
-
-/// Hex-encodes `bytes` for use as a command-line argument.
-pub(crate) fn to_hex(bytes: &[u8]) -> CString {
-    let digits = |byte: &u8| [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
-    CString::new(bytes.iter().flat_map(digits).collect::<Vec<u8>>()).unwrap_or_default()
-}
-
-/// Decodes a hex string.
-pub(crate) fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
-    let digit = |digit: &u8| char::from(*digit).to_digit(16);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => Some((digit(high)? << 4 | digit(low)?) as u8),
-        _ => None,
-    };
-    text.chunks(2).map(byte).collect()
 }
 
 /// Runs a program on its assigned node, or at home if that fails. This is the entry point when afield is

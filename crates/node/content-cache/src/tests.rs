@@ -1,3 +1,5 @@
+use afield_link::secure::Fingerprint;
+
 use super::*;
 
 /// The location of a store, which creates the directory itself.
@@ -20,8 +22,8 @@ impl StoreDirectory {
             directory: self.path.clone(),
             most_bytes,
         };
-        let digits = hash(home.as_bytes()).map(|byte| format!("{byte:02x}"));
-        Store::open(&policy, &digits.concat()).unwrap()
+        let key = Fingerprint::from_bytes(hash(home.as_bytes()));
+        Store::open(&policy, &key.to_hex()).unwrap()
     }
 }
 

@@ -19,9 +19,7 @@ pub use afield_contain::storage::location::{
 
 /// Returns the name of a home's directories. `home` is `None` on the embedded node.
 pub(crate) fn directory_name(home: Option<Fingerprint>) -> String {
-    home.map_or("embedded".to_owned(), |key| {
-        key.bytes().iter().map(|byte| format!("{byte:02x}")).collect()
-    })
+    home.map_or("embedded".to_owned(), |key| key.to_hex())
 }
 
 /// Identifies one home's files.

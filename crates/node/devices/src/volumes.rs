@@ -73,8 +73,7 @@ pub struct Volumes(PathBuf);
 impl Volumes {
     /// `home` is `None` on the embedded node.
     pub fn new(directory: &Path, home: Option<Fingerprint>) -> Self {
-        let digits = |key: Fingerprint| key.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
-        Self(directory.join(home.map_or("embedded".to_owned(), digits)))
+        Self(directory.join(home.map_or("embedded".to_owned(), |key| key.to_hex())))
     }
 
     pub fn path(&self) -> &Path {

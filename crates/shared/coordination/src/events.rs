@@ -99,8 +99,7 @@ pub struct Event {
 
 /// Returns as much of `text` as fits into an event, and frees the rest. A command line can have megabytes.
 pub fn shortened(mut text: String) -> String {
-    let end = (0..=text.len().min(TEXT_BYTES_MAX)).rfind(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
+    text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
     text.shrink_to_fit();
     text
 }

@@ -174,8 +174,7 @@ impl Answer {
 
 /// Truncates a string to at most 255 bytes, at a character boundary.
 fn truncate(words: &str) -> &str {
-    let end = (0..=words.len().min(255)).rfind(|&end| words.is_char_boundary(end));
-    &words[..end.unwrap_or(0)]
+    &words[..words.floor_char_boundary(255)]
 }
 
 /// Sends home's first message on a new connection and reads the node's reply. `session` identifies the

@@ -28,6 +28,11 @@ pub fn counted<N: Display + PartialEq + From<u8>>(count: N, one: &str, several: 
     format!("{count} {}", if count == N::from(1) { one } else { several })
 }
 
+/// Formats each byte as two lower-case hexadecimal digits.
+pub fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Formats a path for a message. One that is not UTF-8 is quoted, so that it differs from all others and can be typed.
 pub fn shown_path(path: &std::path::Path) -> String {
     printable(&path.to_str().map_or_else(|| shell_word(path), str::to_owned))

@@ -49,8 +49,7 @@ pub fn expire(volumes: &Path) -> io::Result<()> {
 
 impl Directory {
     pub fn new(volumes: &Path, home: Fingerprint) -> Self {
-        let digits: String = home.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
-        Self(volumes.join(NAME).join(digits))
+        Self(volumes.join(NAME).join(home.to_hex()))
     }
 
     pub fn path(&self) -> &Path {

@@ -49,12 +49,7 @@ impl Executable {
             context.update(&piece[..count]);
             bytes += count as u64;
         }
-        let hash = context
-            .finish()
-            .as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let hash = afield_text::hexadecimal(context.finish().as_ref());
         Ok(Self { bytes, hash })
     }
 

@@ -178,9 +178,7 @@ impl JobQueue {
             needs_home: job.kind() == QueueKind::Home,
             machine: job.awaited_machine().map(str::to_owned),
             is_preempted: job.machine.get().is_some(),
-            command: (job.request.command.char_indices())
-                .map_while(|(at, character)| (at < bytes_max).then_some(character))
-                .collect(),
+            command: job.request.command[..job.request.command.ceil_char_boundary(bytes_max)].to_owned(),
             since_ms: job
                 .since
                 .duration_since(UNIX_EPOCH)

@@ -46,6 +46,11 @@ impl Fingerprint {
         &self.0
     }
 
+    /// Returns the form that names a home's directories on a node.
+    pub fn to_hex(&self) -> String {
+        afield_text::hexadecimal(&self.0)
+    }
+
     /// Creates a fingerprint from a raw digest.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
