@@ -72,7 +72,7 @@ impl Case {
             paths: Vec::new(),
             programs: Vec::new(),
             executables: Vec::new(),
-            timeout: Duration::from_secs(60),
+            timeout: Duration::from_mins(1),
             mask: None,
             volatile: Vec::new(),
             intent: Intent::default(),

@@ -44,7 +44,7 @@ impl Backoff {
 /// Polls until `find` returns something. `what` names it if that takes two minutes.
 #[track_caller]
 pub fn until<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + afield_runner::time_limit(Duration::from_secs(120));
+    let deadline = Instant::now() + afield_runner::time_limit(Duration::from_mins(2));
     let mut pace = Backoff::new();
     loop {
         if let Some(found) = find() {

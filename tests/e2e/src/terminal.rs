@@ -23,7 +23,7 @@ use crate::sys::{ChildSetup, prepare};
 use crate::{Mode, Place, mask, programs, require};
 
 /// Timeout for a screen to reach the expected state.
-const BOUND: Duration = Duration::from_secs(60);
+const BOUND: Duration = Duration::from_mins(1);
 
 /// A terminal, and the job that was started on it.
 pub struct Terminal {

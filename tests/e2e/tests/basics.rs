@@ -26,7 +26,7 @@ fn scenario(mode: Mode, call: &str) {
     let (bin, daemon) = (arena.bin().display(), arena.node_pids()[0]);
     let functions = script!("basics/scenarios.sh");
     let script = format!("PATH={bin}:$PATH daemon={daemon}; {functions}\n{call}");
-    let job = Job::new(Duration::from_secs(60)).with_arguments(["bash", "-c", &script]);
+    let job = Job::new(Duration::from_mins(1)).with_arguments(["bash", "-c", &script]);
 
     arena.run(&job).expect_exit(0);
     arena.expect_clean();

@@ -26,7 +26,7 @@ pub const NAMED_TIME_MAX: Duration = Duration::from_secs(30);
 const OPTIONAL_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long later commands skip an optional node that was slow to fail, as one that is switched off is.
-const SKIP_TIME: Duration = Duration::from_secs(300);
+const SKIP_TIME: Duration = Duration::from_mins(5);
 
 /// How much a command depends on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,7 +24,7 @@ const FUSE_DEVICE: &str = "/dev/fuse";
 
 /// Timeout for the sshfs mount to appear. At the highest simulated link latency, the ssh login takes about
 /// twenty seconds.
-const MOUNT_TIME_MAX: Duration = Duration::from_secs(60);
+const MOUNT_TIME_MAX: Duration = Duration::from_mins(1);
 /// Time that a child process is given to exit before it is killed.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 /// Polling interval while waiting for the mount or for a child to exit.

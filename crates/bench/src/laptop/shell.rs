@@ -12,7 +12,7 @@ use crate::cluster::Program;
 use crate::delay::poll_until;
 use crate::testbed::open_terminal;
 
-const ECHO_TIME_MAX: Duration = Duration::from_secs(60);
+const ECHO_TIME_MAX: Duration = Duration::from_mins(1);
 const KEY_PAUSE: Duration = Duration::from_millis(150);
 const WARM_UP_KEYS: usize = 3;
 

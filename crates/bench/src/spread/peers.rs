@@ -150,7 +150,7 @@ pub fn start_icecc(testbed: &Testbed, compiler: &str) -> io::Result<Vec<Program>
             .env("ICECC_PREFERRED_HOST", &node.name);
         run(
             first.current_dir(&directory),
-            Some(std::time::Duration::from_secs(120)),
+            Some(std::time::Duration::from_mins(2)),
         )?;
     }
     Ok(daemons)

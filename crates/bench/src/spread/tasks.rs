@@ -174,7 +174,7 @@ impl<'a> Setup<'a> {
             Contender::Afield => self.script(testbed.spread(testbed.nodes.len(), PYTHON)?, &[&function]),
             peer => self.script(testbed.home.command(PYTHON)?, &[&name(peer), &function]),
         };
-        Ok(testbed.account(|| run(&mut command, Some(Duration::from_secs(180))))?)
+        Ok(testbed.account(|| run(&mut command, Some(Duration::from_mins(3))))?)
     }
 
     /// Moves workers with a common heap to the first node. The moves are requested, because the balancer would send

@@ -18,10 +18,10 @@ use super::User;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time limit for a command whose duration is unknown.
-const RUN_TIME_MAX: Duration = Duration::from_secs(3600);
+const RUN_TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Time limit for daemons and jobs to become ready.
-const WAIT_TIME_MAX: Duration = Duration::from_secs(240);
+const WAIT_TIME_MAX: Duration = Duration::from_mins(4);
 
 /// Number of a failed command's last output lines that the error includes.
 const LINES_SHOWN: usize = 20;

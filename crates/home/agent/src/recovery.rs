@@ -21,7 +21,7 @@ use crate::session::{Session, SessionError};
 /// How long home waits for an unresponsive node before failing a program that cannot be restarted. Applies to
 /// programs that `afield run --spread` sent to the node, such as a build's compilers. No user watches them
 /// individually, so without this limit the build would hang.
-const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
+const SPREAD_SILENCE_MAX: Duration = Duration::from_mins(1);
 
 /// The node may have noticed the loss of the connection this much later than home.
 const EXPIRY_DELAY: Duration = Duration::from_secs(7);

@@ -307,7 +307,7 @@ pub fn storage(
 
 /// Connects for a request that makes a node visit every file.
 fn begin_walk(runtime: &RuntimeDir) -> Result<AgentConnection, ClientError> {
-    const TIME_MAX: Duration = Duration::from_secs(600);
+    const TIME_MAX: Duration = Duration::from_mins(10);
 
     let Some(conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));

@@ -44,7 +44,7 @@ use quota::{CacheQuota, Scope};
 use space::Amount;
 
 /// Minimum interval between updates of a cached chunk's last-use time.
-const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
+const TOUCH_INTERVAL: Duration = Duration::from_mins(1);
 
 /// An error in opening or maintaining the disk cache.
 #[derive(Debug, Error)]

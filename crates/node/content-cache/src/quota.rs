@@ -30,7 +30,7 @@ const EVICTION_DIVISOR: u64 = 10;
 
 /// The chunks used within this time are evicted last, in random order. Jobs read their files in the same order each
 /// time, so if those do not quite fit, evicting the oldest would leave no hits.
-const RECENT_TIME: Duration = Duration::from_secs(3600);
+const RECENT_TIME: Duration = Duration::from_hours(1);
 
 /// How long an eviction waits for a file system that frees space in the background.
 const RELEASE_TIME: Duration = Duration::from_millis(100);

@@ -126,7 +126,7 @@ fn eviction_drops_unused_chunks_first() {
     let place = StoreDirectory::new();
     let store = place.store("a", 100_000);
     let hashes: Vec<Hash> = (0..100).map(|number| keep(&store, &piece(number))).collect();
-    let old = SystemTime::now() - Duration::from_secs(7200);
+    let old = SystemTime::now() - Duration::from_hours(2);
     for (number, hash) in hashes.iter().enumerate() {
         let file = File::open(store.path(hash)).unwrap();
         file.set_modified(old + Duration::from_secs(number as u64))

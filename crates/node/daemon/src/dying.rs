@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn constant_signals_earn_a_small_share_of_normal_priority() {
         let (mut ration, mut is_boosted, mut boosted) = (Ration(RATION_MAX), true, Duration::ZERO);
-        ration.pass(Duration::from_secs(86_400), false);
+        ration.pass(Duration::from_hours(24), false);
         let steps = 20_000;
         for _ in 0..steps {
             boosted += POLL_INTERVAL * u32::from(is_boosted);

@@ -19,7 +19,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How often expired copies are removed if no contained job ends.
-const SWEEP_PERIOD: Duration = Duration::from_secs(600);
+const SWEEP_PERIOD: Duration = Duration::from_mins(10);
 
 pub(crate) struct Housekeeper {
     cache: Option<Policy>,

@@ -61,7 +61,7 @@ const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 const ADMISSION_CHECK_PERIOD_NS: i64 = 500_000_000;
 
 /// How often the daemon removes the undelivered writes that homes have not fetched in time.
-const EXPIRY_PERIOD: Duration = Duration::from_secs(3600);
+const EXPIRY_PERIOD: Duration = Duration::from_hours(1);
 
 /// How often a draining daemon checks for remaining guests.
 const DRAIN_PERIOD_NS: i64 = 100_000_000;

@@ -22,7 +22,7 @@ use crate::injected::PendingInjections;
 use crate::members::MemberStops;
 
 /// Timeout for a synchronous request to the node's ptrace thread, which may be busy.
-const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
+const TRACER_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// State shared between the thread that traces guests and the threads that send it commands.
 #[derive(Debug)]

@@ -32,7 +32,7 @@ const STEP: &str = "asking its ancestor for permission to trace it";
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum time for each further stop, for which the descendant needs only a CPU.
-const CALL_TIME_MAX: Duration = Duration::from_secs(60);
+const CALL_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// Enough for the longest vector registers.
 pub(crate) const BUFFER_BYTES: u64 = 16 << 10;

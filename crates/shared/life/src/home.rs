@@ -8,7 +8,7 @@ use crate::drain::{Check, Drain, Step};
 use crate::job_control::JobControl;
 
 /// How long a deputy may leave a request unanswered for which other processes wait.
-pub const DEBT_TIME_MAX: Duration = Duration::from_secs(60);
+pub const DEBT_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// A longer gap between two checks means that home was suspended or blocked, which counts against no process.
 pub(crate) const CHECK_GAP_MAX: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ static LENGTHENED: LazyLock<String> =
     LazyLock::new(|| std::env::var("AFIELD_TEST_LONG_TIMERS").unwrap_or_default());
 
 /// Longer than any test.
-const LONG: Duration = Duration::from_secs(3600);
+const LONG: Duration = Duration::from_hours(1);
 
 /// A period that a test can shorten or lengthen.
 #[derive(Debug, Clone, Copy)]

@@ -25,9 +25,9 @@ use crate::slot::Slot;
 const VARIABLE: &str = "AFIELD_TEST_PAUSE_POINTS";
 const SUBCOMMAND: &str = "pause-point";
 
-const AWAIT_TIME_MAX: Duration = Duration::from_secs(60);
+const AWAIT_TIME_MAX: Duration = Duration::from_mins(1);
 /// A test may await one point while it holds another.
-const HOLD_TIME_MAX: Duration = Duration::from_secs(120);
+const HOLD_TIME_MAX: Duration = Duration::from_mins(2);
 
 static SLOTS: OnceLock<&[Slot]> = OnceLock::new();
 

@@ -90,7 +90,7 @@ impl Slot {
 mod tests {
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(600);
+    const LONG: Duration = Duration::from_mins(10);
 
     #[test]
     fn only_the_first_thread_is_held() {

@@ -15,7 +15,7 @@ const REPORT_AGE_MIN: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Maximum back-off for an unreachable node.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, Default)]
 struct Node {

@@ -28,7 +28,7 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const REQUEST_POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// Where locks do not work, a session counts as dead once it has not touched its lock file for this long.
-const UNTOUCHED_TIME_MAX: Duration = Duration::from_secs(600);
+const UNTOUCHED_TIME_MAX: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone)]
 pub struct Directory(PathBuf);

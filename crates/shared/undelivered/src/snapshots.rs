@@ -242,7 +242,7 @@ mod tests {
         configured: "big",
         host: "node7",
     };
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     #[test]
     fn snapshots_survive_encoding_and_damage_causes_no_panic() {

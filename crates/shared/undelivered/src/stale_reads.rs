@@ -19,7 +19,7 @@ use afield_linux::own_files;
 use crate::{existing, make_directory, remove};
 
 /// How long the record of a missing file stays. The file may only be unmounted, or outside the caller's sandbox.
-const MISSING_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
+const MISSING_AGE_MAX: Duration = Duration::from_hours(30 * 24);
 
 const RECORD_BYTES_MAX: u64 = 64 << 10;
 

@@ -26,7 +26,7 @@ use crate::{checked, epoch_ms, existing, make_directory, names, now_ms, remove, 
 const NODE_BYTES_MAX: u64 = 4 << 30;
 
 /// An unfinished copy that has not grown for this long belongs to an agent that is gone.
-const ABANDONED_AGE: Duration = Duration::from_secs(600);
+const ABANDONED_AGE: Duration = Duration::from_mins(10);
 
 /// The number of grants that are remembered for each restricted node.
 const GRANTS_MAX: usize = 64;

@@ -343,7 +343,7 @@ impl Arena {
         let script = include_str!("../relay.py");
         let [near, _] = HOME_ADDRESSES;
         let ports = [RELAY_PORT, NODE_PORT].map(|port| port.to_string());
-        let mut job = Job::new(Duration::from_secs(3600));
+        let mut job = Job::new(Duration::from_hours(1));
         job.arguments = ["python3", "-c", script, near, &ports[0], NODE_ADDRESS, &ports[1]]
             .into_iter()
             .chain(faults.iter().copied())
@@ -368,7 +368,7 @@ impl Arena {
         let mut job = self.afield(&["bench-delay", &addresses[0], &addresses[1], &microseconds]);
         job.arguments
             .extend(bytes_per_second.map(|rate| rate.to_string().into()));
-        job.timeout = Duration::from_secs(3600);
+        job.timeout = Duration::from_hours(1);
         self.start_proxy(&job);
     }
 
@@ -440,7 +440,7 @@ impl Arena {
 
     /// Builds a job that runs a shell script on the test's node.
     pub fn afield_script(&self, script: &str) -> Job {
-        self.guest(&["sh", "-c", script], Duration::from_secs(60))
+        self.guest(&["sh", "-c", script], Duration::from_mins(1))
     }
 
     fn user_of(&self, job: &Job) -> Option<User> {
@@ -575,7 +575,7 @@ impl Arena {
             self.make_folder(&self.base.join(folder));
         }
         if !setup.is_empty() {
-            let mut first = Job::new(job.timeout.max(Duration::from_secs(60)));
+            let mut first = Job::new(job.timeout.max(Duration::from_mins(1)));
             first.arguments = vec!["bash".into(), "-euc".into(), with_await(setup.as_ref())];
             first.environment.clone_from(&job.environment);
             self.run(&first).expect_exit(0);
@@ -597,7 +597,7 @@ impl Arena {
 
     /// Runs a setup script at home, natively.
     pub fn prepare(&self, script: &str) {
-        let mut job = Job::new(Duration::from_secs(60));
+        let mut job = Job::new(Duration::from_mins(1));
         job.arguments = vec!["bash".into(), "-euc".into(), script.into()];
         self.run(&job).expect_exit(0);
     }

@@ -35,7 +35,7 @@ impl Arena {
     pub fn start_neighbour(&self) {
         let mut neighbour = self.neighbour.lock().unwrap();
         if self.is_shared() && neighbour.is_none() {
-            let job = Job::new(Duration::from_secs(3600)).with_arguments(self.run_command());
+            let job = Job::new(Duration::from_hours(1)).with_arguments(self.run_command());
             let running = neighbour.insert(self.start(&job.with_arguments(["sh", "-c", SCRIPT])));
             running.until_output("ready\n");
         }

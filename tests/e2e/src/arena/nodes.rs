@@ -85,7 +85,7 @@ impl Arena {
     }
 
     fn start_daemon(&self, mut job: Job, namespaces: Vec<(i32, Arc<OwnedFd>)>) -> Running {
-        job.timeout = Duration::from_secs(3600);
+        job.timeout = Duration::from_hours(1);
         let surroundings = ChildSetup {
             namespaces,
             ..self.setup(&job)

@@ -53,7 +53,7 @@ impl Arena {
     fn control_point(&self, action: &str, point: &str) {
         let mut job = self.afield(&["pause-point", action, point]);
         // The command has a shorter limit of its own.
-        job.timeout = Duration::from_secs(120);
+        job.timeout = Duration::from_mins(2);
 
         let outcome = self.run(&job);
         assert!(

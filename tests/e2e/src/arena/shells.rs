@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Arena, Job};
 
 /// The longest that `await` waits.
-const AWAIT_MAX: Duration = Duration::from_secs(120);
+const AWAIT_MAX: Duration = Duration::from_mins(2);
 
 /// Makes a script read the helpers if it calls `await`.
 pub(crate) fn with_await(script: &OsStr) -> OsString {

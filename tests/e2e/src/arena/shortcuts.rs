@@ -35,7 +35,7 @@ impl Arena {
     /// Builds a job that runs a script at home, with `afield` and the installed programs on its path.
     pub fn bash(&self, script: &str) -> Job {
         let script = format!("PATH={}:$PATH\n{script}", self.bin().display());
-        Job::new(Duration::from_secs(180)).with_arguments(["bash", "-c", &script])
+        Job::new(Duration::from_mins(3)).with_arguments(["bash", "-c", &script])
     }
 
     /// Runs a [script](Self::bash) that must succeed, and returns its output.

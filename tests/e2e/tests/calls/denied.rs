@@ -78,7 +78,7 @@ fn refused_steps(at_home: &str, on_node: &str, cause: &str) -> Vec<String> {
     arena.install_program("deny_proc");
     arena.install_program("two_logs");
 
-    let mut job = Job::new(Duration::from_secs(120));
+    let mut job = Job::new(Duration::from_mins(2));
     let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());
     let (at_home, on_node) = (format!("AT_HOME={at_home}"), format!("ON_NODE={on_node}"));
     job.arguments = [

@@ -34,7 +34,7 @@ fn compares(options: &[&str]) {
         ..0,
         ["unshare", "--mount", "sh", "-c", keeps_mounts, "sh"].map(Into::into),
     );
-    job.timeout = Duration::from_secs(120);
+    job.timeout = Duration::from_mins(2);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
     assert_eq!(String::from_utf8_lossy(&outcome.stderr), "");
@@ -73,7 +73,7 @@ fn capacity() {
     let mut job = arena.afield(&["bench", "capacity", "--json", "--trial"]);
     job.arguments
         .extend(["--tools=gcc", "--cpus=1", "--contenders=native,afield"].map(Into::into));
-    job.timeout = Duration::from_secs(120);
+    job.timeout = Duration::from_mins(2);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
 
@@ -103,7 +103,7 @@ fn laptop() {
     require(&["ip", "ssh", "ssh-keygen", "sshd", "bash"]);
     let arena = Arena::new(Mode::EMBEDDED_ROOT);
     let mut job = arena.afield(&["bench", "laptop", "--json", "--percent=5", "--rows=idle,write"]);
-    job.timeout = Duration::from_secs(120);
+    job.timeout = Duration::from_mins(2);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
 
@@ -157,7 +157,7 @@ END
     job.arguments.extend(selection.map(Into::into));
     job.environment
         .push(("XDG_CACHE_HOME".into(), arena.work().into()));
-    job.timeout = Duration::from_secs(300);
+    job.timeout = Duration::from_mins(5);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
 
@@ -217,7 +217,7 @@ END
         let mut job = arena.bash(&format!(
             "PATH=$PWD/bin:$PATH XDG_CACHE_HOME=$PWD ./measured.real bench laptop --json --delay=2 --program=measured {words}"
         ));
-        job.timeout = Duration::from_secs(300);
+        job.timeout = Duration::from_mins(5);
         let outcome = arena.run(&job);
         outcome.expect_exit(status);
         (
@@ -275,7 +275,7 @@ fn a_signal_leaves_no_processes_or_files() {
 
     require(&["bash", "pgrep"]);
     let arena = Arena::new(Mode::EMBEDDED);
-    let mut job = afield_e2e::Job::new(Duration::from_secs(60));
+    let mut job = afield_e2e::Job::new(Duration::from_mins(1));
     job.arguments = ["bash", "-c", SCRIPT].map(Into::into).to_vec();
     job.arguments.push(arena.bin().join("afield").into());
     arena.run(&job).expect_exit(0);
@@ -290,7 +290,7 @@ fn trips() {
     let mut job = arena.afield(&["bench", "trips", "--json", "--delay=0", "--tools=gcc,jest"]);
     job.environment
         .push(("PATH".into(), arena.work().join("bin").into()));
-    job.timeout = Duration::from_secs(120);
+    job.timeout = Duration::from_mins(2);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
 

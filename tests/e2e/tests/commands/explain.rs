@@ -37,7 +37,7 @@ impl Stepped {
     fn start(arena: &Arena, keeps: bool) -> Self {
         arena.prepare("mkfifo go; for i in $(seq 0 19); do echo $i > old$i; done");
         arena.install_program("trips");
-        let mut job = Job::new(Duration::from_secs(60));
+        let mut job = Job::new(Duration::from_mins(1));
         job.arguments = arena.prefix();
         // Without `--stay` the job would move home, since it only waits for round trips.
         job.arguments.insert(2, "--stay".into());

@@ -75,7 +75,7 @@ fn a_drained_node_ends_after_its_guests() {
         print(\"there\", flush=True); open(\"go\").readline(); exit(7)'";
     let (job, mut go) = start_with_fifo(&arena, script);
     let mut draining = arena.afield_at_node(&["node", "drain"]);
-    draining.timeout = Duration::from_secs(120);
+    draining.timeout = Duration::from_mins(2);
     let draining = arena.start(&draining);
     let began = Instant::now();
     while arena.json(&["nodes", "--json"])[0]["state"] != "draining" {
@@ -93,7 +93,7 @@ fn a_drained_node_ends_after_its_guests() {
 
     // A job queued for the draining node waits until it is removed.
     let mut waiting = arena.afield(&["run", "--queue", "--on", "node", "echo", "run"]);
-    waiting.timeout = Duration::from_secs(60);
+    waiting.timeout = Duration::from_mins(1);
     let waiting = arena.start(&waiting);
     let pid = waiting.pid().to_string();
     while arena.json(&["queue", "--json"]).as_array().unwrap().is_empty() {
@@ -137,14 +137,14 @@ fn queued_job_starts_when_capacity_is_free() {
         ]
         .concat();
         let mut job = arena.afield(&words);
-        job.timeout = Duration::from_secs(60);
+        job.timeout = Duration::from_mins(1);
         job
     };
     arena.prepare("mkfifo go");
     let mut first = arena.start(&queue(&[], "echo first; read line < go; exit 3"));
     first.until_output("first\n");
     // A job is listed at once, but learns its position only if it still waits after a scheduling pass.
-    let mut second = Job::new(Duration::from_secs(60));
+    let mut second = Job::new(Duration::from_mins(1));
     second.arguments = ["sh", "-c", "exec \"$@\" 2>&1 > /dev/null", "sh"]
         .map(Into::into)
         .into();

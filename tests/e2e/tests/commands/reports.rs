@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use afield_e2e::{Arena, Backoff, Job, Mode, Terminal, write_files};
 use serde_json::Value;
 
-const BOUND: Duration = Duration::from_secs(120);
+const BOUND: Duration = Duration::from_mins(2);
 
 /// The text with which afield's status line on the terminal begins.
 const STATUS: &str = "afield 0:";

@@ -31,7 +31,7 @@ set -x
 /// Runs a script that must succeed and leave no process behind. `wrapper` is the command that starts bash.
 pub fn check_in(mode: Mode, wrapper: &[&str], script: &str) {
     let mut arena = Arena::new(mode);
-    let mut job = Job::new(Duration::from_secs(180));
+    let mut job = Job::new(Duration::from_mins(3));
     let script = format!("{PRELUDE}{script}");
     job.arguments.extend(
         wrapper

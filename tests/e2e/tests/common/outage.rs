@@ -46,7 +46,7 @@ pub fn impatient(mut arena: Arena, options: &str) -> Arena {
 /// Starts a script at home, whose arguments run a command on the node.
 pub fn start(arena: &Arena, script: &str) -> Running {
     let mut job =
-        Job::new(Duration::from_secs(120)).with_arguments(["bash", "-o", "pipefail", "-c", script, "bash"]);
+        Job::new(Duration::from_mins(2)).with_arguments(["bash", "-o", "pipefail", "-c", script, "bash"]);
     job.arguments.extend(arena.prefix());
     arena.start(&job)
 }
@@ -126,7 +126,7 @@ pub fn until_named(arena: &Arena, name: &str) -> Pid {
     };
     let process = arena
         .watch()
-        .until_some(Duration::from_secs(60), has_name)
+        .until_some(Duration::from_mins(1), has_name)
         .expect(name);
     Pid::from_raw(process.pid).unwrap()
 }

@@ -48,7 +48,7 @@ pub fn check_as(mode: Mode, tools: &[&str], script: &str) {
     );
     let job = Job {
         arguments: ["bash", "-ec", &script].map(Into::into).into(),
-        ..Job::new(Duration::from_secs(180))
+        ..Job::new(Duration::from_mins(3))
     };
     let outcome = arena.run(&job);
     eprintln!("{}", outcome.message());

@@ -10,7 +10,7 @@ pub fn run(scenario: &str, prepare: impl FnOnce(&Arena) -> &'static str) {
     arena.install_program("holder");
     let mut job = arena.bash(&[prepare(&arena), script!("drain/scheduling.sh")].concat());
     job.arguments.extend(["bash", scenario].map(Into::into));
-    job.timeout = Duration::from_secs(240);
+    job.timeout = Duration::from_mins(4);
 
     let outcome = arena.run(&job);
     eprint!("{}{}", outcome.output(), outcome.message());

@@ -22,7 +22,7 @@ pub fn check(place: Place, script: &str, expected: &str) {
     };
     let bin = arena.bin().display();
     let script = format!("PATH={bin}:$PATH NODE={node}; run() {{ afield run --on $NODE \"$@\"; }}\n{script}");
-    let job = Job::new(Duration::from_secs(300)).with_arguments(["bash", "-ec", &script]);
+    let job = Job::new(Duration::from_mins(5)).with_arguments(["bash", "-ec", &script]);
     let outcome = arena.run(&job);
     assert_eq!(outcome.output(), expected, "{}", outcome.message());
     outcome.expect_exit(0);

@@ -90,7 +90,7 @@ pub fn overlap(arena: &Arena, job: &Job, (before, after): (&str, &str)) -> Outco
     };
     let guest = arena
         .watch()
-        .until_some(Duration::from_secs(60), is_ready)
+        .until_some(Duration::from_mins(1), is_ready)
         .expect("the program starts");
     let agent = arena.agent().expect("a job is running");
     let mut to_guest = File::options().write(true).open(pipe(&guest, 10)).unwrap();
@@ -115,7 +115,7 @@ pub fn overlap(arena: &Arena, job: &Job, (before, after): (&str, &str)) -> Outco
     assert!(
         arena
             .watch()
-            .until_none(Duration::from_secs(60), Process::is_guest)
+            .until_none(Duration::from_mins(1), Process::is_guest)
             .is_empty()
     );
     outcome

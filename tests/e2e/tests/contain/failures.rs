@@ -103,7 +103,7 @@ impl Fixture {
         };
         let script = format!("cd {project} && exec afield run --on {node} {contain} {arguments}");
         Job {
-            timeout: Duration::from_secs(60),
+            timeout: Duration::from_mins(1),
             ..self.arena.bash(&script)
         }
     }
@@ -122,7 +122,7 @@ impl Fixture {
         require(&["python3"]);
         let server = "import signal, socket; server = socket.create_server(('127.0.0.1', 0))
 print(server.getsockname()[1], 'ready', flush=True); signal.pause()";
-        let server = Job::new(Duration::from_secs(600)).with_arguments(["python3", "-Sc", server]);
+        let server = Job::new(Duration::from_mins(10)).with_arguments(["python3", "-Sc", server]);
 
         let option = format!("--publish {}", self.keep(&server));
         (self.job(&format!("{option} touch ran")), format!("{option}: "))

@@ -44,7 +44,7 @@ fn script(arena: &Arena, variables: &[(&str, &str)], text: &str) -> Job {
         .into_iter()
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
-    let mut job = Job::new(Duration::from_secs(60));
+    let mut job = Job::new(Duration::from_mins(1));
     let setting: String = variables
         .iter()
         .map(|(name, value)| format!("{name}=\"{value}\"; "))

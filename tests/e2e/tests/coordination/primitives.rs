@@ -215,7 +215,7 @@ fn script(arena: &Arena, text: &str) -> Job {
             .collect();
         words.join(" ")
     };
-    let mut job = Job::new(Duration::from_secs(60)).with_arguments(["sh", "-c", text]);
+    let mut job = Job::new(Duration::from_mins(1)).with_arguments(["sh", "-c", text]);
     job.environment.push(("AFIELD".into(), program));
     job.environment.push(("RUN".into(), words(arena.prefix()).into()));
     job

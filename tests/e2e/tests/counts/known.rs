@@ -37,7 +37,7 @@ fn explain(arena: &Arena, words: &[&str]) -> Value {
 
 /// Like [`explain`], but `wrapper` executes afield.
 fn explain_under(arena: &Arena, wrapper: &[&str], words: &[&str]) -> Value {
-    let mut job = Job::new(Duration::from_secs(60));
+    let mut job = Job::new(Duration::from_mins(1));
     job.arguments = arena.prefix();
     job.arguments.insert(2, "--stay".into());
     job.arguments.extend(words.iter().map(Into::into));

@@ -39,7 +39,7 @@ fn change(arena: &Arena, script: &str) {
 /// `wrapper` is the command that runs afield.
 #[track_caller]
 fn waits_under(arena: &Arena, wrapper: &[&str], script: &str) -> u64 {
-    let mut job = Job::new(Duration::from_secs(120))
+    let mut job = Job::new(Duration::from_mins(2))
         .with_arguments(wrapper)
         .with_arguments(arena.prefix())
         .with_arguments(["bash", "-ec", script]);

@@ -19,7 +19,7 @@ fn explain(options: &[&str], calls: &str) -> Value {
 
     let run = |calls: &str| {
         let script = format!("import os; from fcntl import *\nfor _ in range({TURNS}): {calls}");
-        let mut job = Job::new(Duration::from_secs(60));
+        let mut job = Job::new(Duration::from_mins(1));
         job.arguments = arena.prefix();
         job.arguments
             .splice(2..2, ["--contain"].iter().chain(options).map(Into::into));

@@ -58,7 +58,7 @@ fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
 #[track_caller]
 fn count_misses_with(arena: &Arena, (name, value): (&str, &str), program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {
-        let mut job = arena.guest(words, Duration::from_secs(60));
+        let mut job = arena.guest(words, Duration::from_mins(1));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         job.environment.push((name.into(), value.into()));
         job
@@ -212,7 +212,7 @@ fn give_to_root(arena: &Arena) {
 /// While open they take twice as many, still below the two thirds at which caching stops.
 fn fill_descriptor_cache(arena: &Arena) {
     arena.prepare("mkdir many; for f in many/{1..2100}; do echo text > $f; done");
-    let mut job = Job::new(Duration::from_secs(60));
+    let mut job = Job::new(Duration::from_mins(1));
     job.arguments = vec!["prlimit".into(), "--nofile=8192".into()];
     job.arguments.extend(arena.prefix());
     job.arguments
@@ -310,7 +310,7 @@ fn prepare_checkouts(arena: &mut Arena) {
 #[track_caller]
 fn use_checkout(arena: &Arena, checkout: &str, shortcuts_off: &str, withheld: &[&str], others_max: u64) {
     let top = arena.work().join(checkout);
-    let mut job = arena.guest(&[&["sh", "use"], withheld].concat(), Duration::from_secs(60));
+    let mut job = arena.guest(&[&["sh", "use"], withheld].concat(), Duration::from_mins(1));
     job.arguments.splice(..0, ["env", "-C", checkout].map(Into::into));
     job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
     job.environment
@@ -387,7 +387,7 @@ fn caches_in_a_new_worktree(arena: &mut Arena) {
     let [_, causes] = ["one", "two"].map(|checkout| {
         let mut job = arena.guest(
             &["python3", "-S", "../caches.py", "write"],
-            Duration::from_secs(60),
+            Duration::from_mins(1),
         );
         job.arguments
             .splice(2..2, ["--contain", "--own", "."].map(Into::into));
@@ -433,7 +433,7 @@ fn small_writes(arena: &mut Arena) {
     let script = format!(
         "import os\nfd = os.open('f', os.O_WRONLY | os.O_CREAT)\nfor i in range({WRITES}): os.write(fd, b'%07d' % i)"
     );
-    let job = arena.guest(&["python3", "-c", &script], Duration::from_secs(60));
+    let job = arena.guest(&["python3", "-c", &script], Duration::from_mins(1));
     arena.run(&job).expect_exit(0);
     let all: String = (0..WRITES).map(|number| format!("{number:07}")).collect();
     assert!(fs::read_to_string(arena.work().join("f")).is_ok_and(|text| text == all));
@@ -468,7 +468,7 @@ fn changed(arena: &mut Arena) {
     // The first run trains the prefetcher and the second uses it. In the third, the prefetched files change
     // before use.
     for (change, seen) in [("", before), ("", before), (CHANGE, after)] {
-        let mut job = arena.guest(&["./shell", "-c", ". ./look 3< to"], Duration::from_secs(60));
+        let mut job = arena.guest(&["./shell", "-c", ". ./look 3< to"], Duration::from_mins(1));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         let go = File::options()
             .read(true)
@@ -503,7 +503,7 @@ fn filled(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(FILL);
     for _ in 0..2 {
-        let mut job = arena.guest(&["python3", "fill.py"], Duration::from_secs(60));
+        let mut job = arena.guest(&["python3", "fill.py"], Duration::from_mins(1));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         let mut running = arena.start(&job);
         running.until_output("201\n");

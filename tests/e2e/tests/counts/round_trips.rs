@@ -79,7 +79,7 @@ fn settings(mode: Mode) {
 
     let script = "umask 027; sigaction SIGCHLD, POSIX::SigAction->new('DEFAULT', undef, $_) for SA_NOCLDSTOP, 0; \
                   getpriority 0, 0; print $$";
-    let job = arena.guest(&["perl", "-MPOSIX", "-e", script], Duration::from_secs(60));
+    let job = arena.guest(&["perl", "-MPOSIX", "-e", script], Duration::from_mins(1));
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
 

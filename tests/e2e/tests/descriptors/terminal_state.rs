@@ -12,8 +12,7 @@ fn check(scenario: &str) {
     arena.write("scenarios.py", script!("terminal_state/scenarios.py"));
 
     for prefix in [Vec::new(), arena.prefix()] {
-        let mut job =
-            Job::new(Duration::from_secs(120)).with_arguments(["python3", "scenarios.py", scenario]);
+        let mut job = Job::new(Duration::from_mins(2)).with_arguments(["python3", "scenarios.py", scenario]);
         job.arguments.extend(prefix);
         arena.run(&job).expect_exit(0);
     }

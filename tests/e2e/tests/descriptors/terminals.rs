@@ -346,7 +346,7 @@ fn top(mode: Mode) {
     let session = Session::bash().variable("HOME", "/nonexistent").only_layout();
     let pair = open(mode, session, &["top"]);
     // Restrict `top` to a stopped process. Any other could be runnable in only one of the two samples.
-    let job = Job::new(Duration::from_secs(60)).with_arguments(["sh", "-c", "kill -STOP $$"]);
+    let job = Job::new(Duration::from_mins(1)).with_arguments(["sh", "-c", "kill -STOP $$"]);
     let stopped = pair.arena.start(&job);
     let pid = stopped.pid();
     waitid(WaitId::Pid(Pid::from_raw(pid).unwrap()), WaitIdOptions::STOPPED).unwrap();
@@ -577,7 +577,7 @@ fn hung_up_raw(mode: Mode) {
 
 /// Starts an interactive shell at home, in which `$AF` runs a command on the node.
 fn shell(arena: &Arena) -> Terminal {
-    let mut job = Job::new(Duration::from_secs(60)).with_arguments(["bash", "--norc", "--noprofile", "-i"]);
+    let mut job = Job::new(Duration::from_mins(1)).with_arguments(["bash", "--norc", "--noprofile", "-i"]);
     let prefix = arena.prefix();
     let words: Vec<_> = prefix.iter().map(|word| word.to_str().unwrap()).collect();
     for (name, value) in [("PS1", "$ "), ("TERM", "xterm"), ("AF", &words.join(" "))] {

@@ -294,7 +294,7 @@ fn a_long_outage_fences_the_holder() {
         scene
             .0
             .watch()
-            .until_none(Duration::from_secs(60), Process::is_guest)
+            .until_none(Duration::from_mins(1), Process::is_guest)
             .is_empty()
     );
     succeeds(bystander);

@@ -18,7 +18,7 @@ fn check(mode: Mode, tools: &[&str], function: &str) {
         arena.bin().display()
     );
 
-    let mut job = Job::new(Duration::from_secs(180));
+    let mut job = Job::new(Duration::from_mins(3));
     if mode == Mode::EMBEDDED_ROOT {
         job.arguments = ["unshare", "--mount"].map(Into::into).to_vec();
     }

@@ -20,7 +20,7 @@ const SUBSTITUTION: &str = "in a command substitution";
 fn run(mode: Mode, shell: &str, script: &str) -> String {
     let arena = Arena::new(mode);
     let path = format!("PATH={}:{}", arena.bin().display(), afield_runner::PATH);
-    let job = Job::new(Duration::from_secs(60)).with_arguments(["env", &path, shell, "-c", script]);
+    let job = Job::new(Duration::from_mins(1)).with_arguments(["env", &path, shell, "-c", script]);
     arena.run(&job).output()
 }
 

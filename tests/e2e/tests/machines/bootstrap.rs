@@ -177,7 +177,7 @@ impl Site {
                 words.map(Into::into).to_vec()
             }
         };
-        job.timeout = Duration::from_secs(600);
+        job.timeout = Duration::from_mins(10);
         let server = arena.start(&job);
         until("the server to listen", || {
             assert!(
@@ -216,7 +216,7 @@ impl Site {
             self.url
         );
         job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
-        job.timeout = Duration::from_secs(180);
+        job.timeout = Duration::from_mins(3);
         job
     }
 
@@ -302,7 +302,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
     let config = format!("[node.box]\noptions = 'priority=normal'\ncommand = ['sh', '-c', '{shell}']\n");
     arena.write("config.toml", config);
 
-    let mut job = afield_e2e::Job::new(Duration::from_secs(60));
+    let mut job = afield_e2e::Job::new(Duration::from_mins(1));
     let script = r#"
         $0 --config config.toml run --on box sh -c 'touch begun; exec sleep 100' 2> said & job=$!
         await test -e begun

@@ -16,7 +16,7 @@ fn scenario(function: &str, uid: &str) {
     let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/devices/scenarios");
     let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());
-    let job = Job::new(Duration::from_secs(180))
+    let job = Job::new(Duration::from_mins(3))
         .with_arguments(["env", &path, "unshare", "--mount", script, function, uid]);
     arena.run(&job).expect_exit(0);
     arena.expect_clean();

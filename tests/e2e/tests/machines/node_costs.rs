@@ -33,7 +33,7 @@ fn check_in(mode: Mode, script: &str) {
     let mut arena = Arena::with_node(mode);
     let node = arena.node_pid().expect("the node was started").to_string();
     let script = format!("{PRELUDE}{script}");
-    let mut job = Job::new(Duration::from_secs(180)).with_arguments(["bash", "-euc", &script, "test", &node]);
+    let mut job = Job::new(Duration::from_mins(3)).with_arguments(["bash", "-euc", &script, "test", &node]);
     job.arguments.extend(arena.prefix());
     arena.run(&job).expect_exit(0);
     arena.expect_clean();

@@ -17,7 +17,7 @@ fn scenario(mode: Mode, function: &str) {
     ];
     let script = include_str!("../../programs/node_directories/scenarios");
 
-    let mut job = Job::new(Duration::from_secs(180));
+    let mut job = Job::new(Duration::from_mins(3));
     job.arguments = [
         "env",
         &variables[0],

@@ -12,8 +12,8 @@ fn scenario(function: &str) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/node_network/scenarios");
     let path = format!("PATH={}:{}", arena.bin().display(), afield_runner::PATH);
 
-    let job = Job::new(Duration::from_secs(180))
-        .with_arguments(["env", &path, "unshare", "--net", script, function]);
+    let job =
+        Job::new(Duration::from_mins(3)).with_arguments(["env", &path, "unshare", "--net", script, function]);
     arena.run(&job).expect_exit(0);
     arena.expect_clean();
 }

@@ -17,7 +17,7 @@ fn scenario(arguments: &[&str]) {
         "bash",
     ];
 
-    let mut job = Job::new(Duration::from_secs(180));
+    let mut job = Job::new(Duration::from_mins(3));
     job.arguments = words.iter().chain(arguments).map(Into::into).collect();
     arena.run(&job).expect_exit(0);
     arena.expect_clean();

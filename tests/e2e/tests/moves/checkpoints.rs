@@ -26,7 +26,7 @@ fn scenario(words: &str, mode: Mode) {
         "PATH={bin}:$PATH NODE_PIDS='{} {}' exec bash scenarios {words}",
         nodes[0], nodes[1]
     );
-    let mut job = Job::new(Duration::from_secs(180));
+    let mut job = Job::new(Duration::from_mins(3));
     job.arguments = vec!["bash".into(), "-c".into(), script.into()];
     arena.run(&job).expect_exit(0);
 }
@@ -161,7 +161,7 @@ fn random_file_operations_resume() {
 fn the_terminal_is_the_restoring_commands() {
     let mut arena = Arena::new(Mode::EMBEDDED);
     let program = "import os, tty; tty.setcbreak(0); print('ready'); print('got', os.read(0, 1))";
-    let mut job = Job::new(Duration::from_secs(60));
+    let mut job = Job::new(Duration::from_mins(1));
     job.arguments = vec!["python3".into(), "-c".into(), program.into()];
     let first = arena.open_terminal(&job, &arena.work(), (24, 80));
     first.until("ready");

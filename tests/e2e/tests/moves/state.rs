@@ -19,7 +19,7 @@ use crate::common::two_nodes;
 const UNSUPPORTED: Ended = Ended::Exit(77);
 /// Exit status of a test program when a required call (wrapped in `MUST`) fails.
 const SETUP_FAILED: Ended = Ended::Exit(99);
-const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
+const PROBE_TIME_MAX: Duration = Duration::from_mins(1);
 
 modes! {
     process [every_account]: |mode| check_area(mode, "process", "state_process");

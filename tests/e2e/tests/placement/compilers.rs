@@ -40,7 +40,7 @@ fn assembly_text_is_readable_at_home() {
 
     let mut arena = Arena::with_node(Mode::TCP);
     let script = format!("PATH={}:$PATH\n{SCRIPT}", arena.bin().display());
-    let job = Job::new(Duration::from_secs(120)).with_arguments(["bash", "-ec", &script]);
+    let job = Job::new(Duration::from_mins(2)).with_arguments(["bash", "-ec", &script]);
     arena.run(&job).expect_exit(0);
     arena.expect_clean();
 }

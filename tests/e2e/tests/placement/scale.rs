@@ -5,7 +5,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Mode, require, script};
 use serde_json::{Value, json};
 
-const TIMEOUT: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_mins(15);
 
 fn check(scenario: &str) {
     let mut arena = Arena::new(Mode::EMBEDDED);

@@ -54,7 +54,7 @@ modes! {
     cmake in a_project_with_cmake_and_ninja [long_remote];
 }
 
-const BOUND: Duration = Duration::from_secs(60);
+const BOUND: Duration = Duration::from_mins(1);
 
 /// Builds an `afield run --spread` job for a script. Programs named in `go` are sent to nodes.
 fn spread_script(arena: &Arena, go: &str, script: &str) -> Job {

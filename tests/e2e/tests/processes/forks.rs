@@ -13,7 +13,7 @@ modes! {
 }
 
 /// Job timeout, generous enough for slow machines.
-const BOUND: Duration = Duration::from_secs(120);
+const BOUND: Duration = Duration::from_mins(2);
 
 /// Creates a test fixture whose node has a 10 ms delay in each direction.
 fn far(mode: Mode) -> Arena {

@@ -10,7 +10,7 @@ const GUESTS: u64 = 20;
 
 /// Starts a job that stays on the node, and waits until its `script` has run.
 fn start(arena: &Arena, script: &str) -> Running {
-    let mut job = Job::new(Duration::from_secs(60));
+    let mut job = Job::new(Duration::from_mins(1));
     job.arguments = arena.prefix();
     job.arguments.insert(2, "--stay".into());
     job.environment

@@ -39,7 +39,7 @@ fn prepare(arena: &Arena, script: &str) {
 
 /// Runs a job in `directory`, and returns how often it has waited for a file.
 fn job(arena: &Arena, directory: &str, options: &[&str], script: &str) -> u64 {
-    let mut job = arena.guest(&["bash", "-ec", script], Duration::from_secs(60));
+    let mut job = arena.guest(&["bash", "-ec", script], Duration::from_mins(1));
     job.arguments.splice(2..2, options.iter().map(Into::into));
     job.arguments
         .splice(..0, ["env", "-C", directory].map(Into::into));

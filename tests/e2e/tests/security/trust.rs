@@ -249,7 +249,7 @@ fn memory(arena: &mut Arena) {
     // Each process alone is within the limit; together they exceed it, and the larger moves home.
     let script = script!("trust/memory.sh");
     let job = arena.start(&arena.afield_script(script));
-    let (deadline, mut pace) = (Instant::now() + Duration::from_secs(60), Backoff::new());
+    let (deadline, mut pace) = (Instant::now() + Duration::from_mins(1), Backoff::new());
     loop {
         let log = arena.run(&arena.afield(&["log"])).output();
         if log.contains("is short of memory") {

@@ -125,7 +125,7 @@ fn listen(settings: &Settings, choice: &Node) -> Result<(), Failure> {
 
 /// Returns the longest time for which this node keeps guests without their home. On a user's own account, home decides.
 fn grace_max(settings: &Settings, is_own: bool) -> Duration {
-    const LENT: Duration = Duration::from_secs(3600);
+    const LENT: Duration = Duration::from_hours(1);
     match settings.grace_seconds.source {
         Source::Default if !is_own => LENT,
         Source::Default => Duration::from_secs(GRACE_SECONDS_MAX),

@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn the_end_of_a_process_is_waited_for() {
         let mut child = std::process::Command::new("sleep").arg("0.1").spawn().unwrap();
-        assert!(ends_by(Pid::of(&child), Instant::now() + Duration::from_secs(60)));
+        assert!(ends_by(Pid::of(&child), Instant::now() + Duration::from_mins(1)));
         child.wait().unwrap();
         assert!(!ends_by(Pid::current(), Instant::now()));
     }

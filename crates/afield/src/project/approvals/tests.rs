@@ -46,7 +46,7 @@ fn approvals_of_0_6_0_outlast_changes_to_others() {
 fn approvals_of_0_6_0_outlast_a_restore() {
     let top = tempfile::tempdir().unwrap();
     let (files, list) = approved_by_0_6_0(top.path());
-    let yesterday = SystemTime::now() - Duration::from_secs(86_400);
+    let yesterday = SystemTime::now() - Duration::from_hours(24);
     File::open(&list).unwrap().set_modified(yesterday).unwrap();
     assert_eq!(valid(&files, &list), [true; 3]);
 }

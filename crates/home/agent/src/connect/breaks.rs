@@ -20,11 +20,7 @@ use afield_view::View;
 use super::{Connections, is_live};
 use crate::session::{Session, SessionError};
 
-const WORKING_DAY: Timer = Timer::new(
-    "working-day",
-    Duration::from_secs(10 * 3600),
-    Duration::from_secs(3),
-);
+const WORKING_DAY: Timer = Timer::new("working-day", Duration::from_hours(10), Duration::from_secs(3));
 
 impl Connections {
     /// Returns how long a new session may be idle, if it may rest.

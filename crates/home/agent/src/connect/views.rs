@@ -34,7 +34,7 @@ use crate::session::table::SlotKey;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Idle timeout for a session that differs from a plain one only in what it uses of the node, or in an empty private `/tmp`.
-const PINNED_IDLE_TIME_MAX: Duration = Duration::from_secs(600);
+const PINNED_IDLE_TIME_MAX: Duration = Duration::from_mins(10);
 
 /// Interval at which home checks for sessions whose jobs have ended. Such a connection must be closed
 /// promptly if home holds an encryption key, a lock or private files for it.

@@ -61,7 +61,7 @@ const REMOVAL_TIME_MAX: Duration = Duration::from_secs(2);
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum time to wait for nodes to answer a status query.
-const NODES_TIME_MAX: Duration = Duration::from_secs(3600);
+const NODES_TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Serves the clients of the agent's socket.
 pub(crate) struct Listener {

@@ -16,7 +16,7 @@ use crate::session::{Session, SessionError};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The successor is requested in the last quarter of the allocation, but no earlier than this before its end.
-const LEAD_TIME_MAX: Duration = Duration::from_secs(30 * 60);
+const LEAD_TIME_MAX: Duration = Duration::from_mins(30);
 
 /// Maximum number of passes over the guests, which may fork meanwhile. Those that remain leave when the node drains.
 const ROUNDS_MAX: usize = 3;

@@ -17,7 +17,7 @@ use crate::tree;
 const NAME_PREFIX: &str = "afield:";
 
 /// Maximum time that an afield command waits if its target process is still being restored from a checkpoint.
-const RESTORE_TIME_MAX: Duration = Duration::from_secs(120);
+const RESTORE_TIME_MAX: Duration = Duration::from_mins(2);
 
 /// Marks the caller as standing for `child`.
 pub(super) fn represent(child: Pid) -> io::Result<()> {

@@ -61,7 +61,7 @@ const VERSION: u32 = 2;
 /// The extension of a record whose directory has left its path.
 const RETIRED: &str = "old";
 
-const LOCK_TIME_MAX: Duration = Duration::from_secs(120);
+const LOCK_TIME_MAX: Duration = Duration::from_mins(2);
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The precisions with which file systems store times. A file may be staged on another one than its directory's.

@@ -56,13 +56,13 @@ const ELSEWHERE: &str = "the login has reached another machine";
 ///
 /// A configured login command such as `srun` may wait in a batch queue. Its first line therefore has no
 /// timeout while an afield command still waits for the node.
-pub const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
+pub const LOGIN_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// Lets tests shorten that for a login's first line.
 const SHELL_TIME_MAX: Timer = Timer::new("login", LOGIN_TIME_MAX, Duration::from_secs(2));
 
 /// Timeout for a login that has shown the user a link.
-const VISIT_TIME_MAX: Duration = Duration::from_secs(600);
+const VISIT_TIME_MAX: Duration = Duration::from_mins(10);
 
 /// Polling interval while logging in to a node. Each poll shows the user any new output from the login
 /// command, and checks whether the login is still needed.
@@ -74,7 +74,7 @@ pub const TERMINATE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Timeout for each step in uploading the afield executable to a node. It applies to writing each chunk, and
 /// to waiting for the node to confirm the upload.
-const COPY_TIME_MAX: Duration = Duration::from_secs(60);
+const COPY_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// Minimum upload rate for the executable. A slower upload times out.
 const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;

@@ -23,14 +23,14 @@ use crate::files::{proc_path, quiet};
 
 /// Minimum mtime age at which home assumes that another user's file has no `mmap` writers. The actual
 /// threshold is derived from the kernel's writeback settings, but is never lower than this.
-const AGE_MIN: Duration = Duration::from_secs(60);
+const AGE_MIN: Duration = Duration::from_mins(1);
 
 /// The mtime age at which home assumes that a file has no `mmap` writers, if there is no known writeback
 /// interval (as on tmpfs). The value is large because, without writeback, repeated writes to a mapped page do
 /// not update the mtime.
 ///
 /// Home needs this estimate only for other users' files, on which it cannot take a lease to detect writers.
-const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
+const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_hours(1);
 
 /// The `statfs` magic numbers of tmpfs, ramfs and hugetlbfs. These file systems never write pages back, so
 /// only the first write through a mapping updates the mtime.
@@ -130,7 +130,7 @@ mod tests {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         assert_eq!(age(seconds(30), seconds(5)), AGE_MIN);
         // Typical laptop settings.
-        assert_eq!(age(seconds(600), seconds(60)), Duration::from_secs(720));
+        assert_eq!(age(seconds(600), seconds(60)), Duration::from_mins(12));
         assert_eq!(age(seconds(30), seconds(0)), AGE_WITHOUT_WRITEBACK);
         assert_eq!(age(None, seconds(5)), AGE_WITHOUT_WRITEBACK);
         let forever = Some(Duration::MAX);

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 const STRIPES: usize = 256;
 
 /// A lock is held for a few system calls, so this expires only if its holder is stopped.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_mins(2);
 
 const BACKOFF_MICROSECONDS_MAX: u64 = 4000;
 

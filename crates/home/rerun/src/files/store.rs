@@ -18,10 +18,10 @@ use super::{Piece, shown};
 
 /// The limits for earlier directories.
 const BYTES_MAX: u64 = 1 << 30;
-const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+const AGE_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// A directory stays this long whatever its size. One lost node can produce many at once.
-const AGE_MIN: Duration = Duration::from_secs(24 * 3600);
+const AGE_MIN: Duration = Duration::from_hours(24);
 
 /// Returns whether a directory is named for a time in microseconds, and has an index.
 fn is_backup(directory: &Path) -> bool {

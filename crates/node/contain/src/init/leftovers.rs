@@ -28,7 +28,7 @@ use crate::storage::job::JobDirectory;
 use crate::storage::{existing, random};
 
 /// How long the session may take to shrink its cache.
-const SHRINK_TIME_MAX: Duration = Duration::from_secs(60);
+const SHRINK_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// Maximum number of names in the message.
 const NAMES_MAX: usize = 3;

@@ -23,8 +23,8 @@ const CONTENTS: &str = "tmp";
 const EVICTED: &str = "evicted";
 
 /// How long a `TMPDIR` stays without a container, and how long its slot does.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-const SLOT_TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const IDLE_TIME_MAX: Duration = Duration::from_hours(30 * 24);
+const SLOT_TIME_MAX: Duration = Duration::from_hours(365 * 24);
 
 /// How long a container waits for its predecessor to end.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(2);

@@ -22,7 +22,7 @@ pub(super) const KEPT: &str = "kept";
 const SIZES: &str = "sizes";
 pub(super) const CONFINED: &str = "confined-";
 const NAME_DIGITS: usize = 8;
-pub(super) const KEPT_TIME: Duration = Duration::from_secs(24 * 3600);
+pub(super) const KEPT_TIME: Duration = Duration::from_hours(24);
 
 /// The limits for one home. Its copies also take at most a quarter of the disk.
 const COPIES_MAX: usize = 1000;

@@ -39,7 +39,7 @@ use self::copies::KEPT_TIME;
 pub const PATH: &str = "/.afield/roots/storage";
 const JOBS: &str = "jobs";
 
-const LOCK_TIME_MAX: Duration = Duration::from_secs(60);
+const LOCK_TIME_MAX: Duration = Duration::from_mins(1);
 const LOCK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Must be called before a sandbox is forked, in which this machine's name and files are home's.

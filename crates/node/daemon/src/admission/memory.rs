@@ -48,10 +48,10 @@ const SLEEP_TO_POLL_RATIO: u32 = 20;
 
 /// Timeout for evicting a guest. To free memory, the node asks home to migrate the guest elsewhere, and waits
 /// this long for the result.
-const EVICTION_TIME_MAX: Duration = Duration::from_secs(600);
+const EVICTION_TIME_MAX: Duration = Duration::from_mins(10);
 
 /// Time after a failed eviction before the node tries again to evict the same guest.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Minimum memory use for a guest to be evicted when the node's memory runs short. Evicting a smaller guest
 /// would free too little.

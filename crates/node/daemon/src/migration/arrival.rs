@@ -30,7 +30,7 @@ use crate::spawner::Task;
 
 /// Timeout for creating the process into which a migrating guest is restored. This includes opening the
 /// guest's memory-mapped files, which takes round trips to home.
-const START_TIME_MAX: Duration = Duration::from_secs(60);
+const START_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// Restores a guest that is migrating to this node, by executing the `steps` that home requests. With
 /// `precopy`, the guest's memory arrives while it still runs elsewhere, and its remaining state follows

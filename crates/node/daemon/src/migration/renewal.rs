@@ -31,7 +31,7 @@ const FIRST_MAX: u64 = 8192;
 const FORK_SPARE_MIN: usize = 16;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const REOPEN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A migrating guest's new process on the target node. It receives the guest's memory while the guest still
 /// runs on the source machine.

@@ -22,7 +22,7 @@ pub const LEASE_DEFAULT: Duration = Duration::from_secs(10);
 pub const LEASE_MIN: Duration = Duration::from_secs(3);
 
 /// Timeouts of this length or more are treated as infinite.
-const TIME_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+const TIME_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// The reason why the coordination server rejects a client's request.
 enum Refusal {

@@ -27,7 +27,7 @@ const END_TIME_MAX_MS: u64 = 5_000;
 const LATE_TIME_MAX_MS: u64 = 40_000;
 
 /// Time allowed for the lock to be acquired again after all faults have ended.
-const RECOVERY_TIME_MAX: Duration = Duration::from_secs(120);
+const RECOVERY_TIME_MAX: Duration = Duration::from_mins(2);
 
 /// Number of fencing tokens that a node reserves at a time. It is small so that nodes often run out.
 const RESERVED: u64 = 16;

@@ -34,7 +34,7 @@ const CLIENTS: [Role; 9] = [
 ];
 
 /// Length of the final fault-free phase, in which all clients catch up.
-const FAULT_FREE_TIME: Duration = Duration::from_secs(120);
+const FAULT_FREE_TIME: Duration = Duration::from_mins(2);
 
 /// Minimum number of messages that the queue must store in each simulation run. With some seeds, network
 /// faults block almost all messages. The senders then make up the shortfall after the faults end.

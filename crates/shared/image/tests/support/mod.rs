@@ -24,7 +24,7 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_EXITKILL;
 
 /// Timeout for every wait in these tests.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Maximum size of a memory chunk.
 const PIECE_BYTES: usize = 1 << 20;

@@ -13,7 +13,7 @@ use crate::mover::{self, Mover};
 use crate::node::{Copy, Node};
 use crate::process::{Image, Process, Signal};
 
-pub const DAY: Duration = Duration::from_secs(86_400);
+pub const DAY: Duration = Duration::from_hours(24);
 
 /// The steps at which every disturbance must be tried.
 pub const STEPS: [Step; 14] = [

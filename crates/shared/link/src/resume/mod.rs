@@ -55,7 +55,7 @@ pub const SLICES: usize = 8;
 const CONTROL_BYTES_MAX: usize = 4 << 10;
 
 /// The longest [rest](Core::rest).
-pub const REST_TIME_MAX: Duration = Duration::from_secs(30 * 86_400);
+pub const REST_TIME_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// Determines which frames an outgoing frame may overtake in the link's send queues, and which may overtake
 /// it.
@@ -125,7 +125,7 @@ impl Default for Limits {
             quantum_bytes: record::FRAGMENT_BYTES_MAX,
             ping_interval: Duration::from_secs(2),
             silence_max: Duration::from_secs(7),
-            grace: Duration::from_secs(60),
+            grace: Duration::from_mins(1),
             allows_rest: false,
         }
     }

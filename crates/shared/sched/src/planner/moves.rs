@@ -81,7 +81,7 @@ const FREE_TIME_MIN: Duration = Duration::from_millis(200);
 const BACKOFF: Duration = Duration::from_secs(1);
 
 /// Maximum back-off after failed migrations.
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
 
 /// Minimum speedup for which a running program is migrated. The speedup is the expected remaining time on the
 /// current machine, divided by that on the target.

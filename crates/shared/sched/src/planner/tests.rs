@@ -396,7 +396,7 @@ fn nothing_moves_to_another_page_size() {
             planner.relocate(now).is_some()
         });
         let is_sent = planner
-            .send_waiting(tickets[0], 0, Duration::from_secs(60))
+            .send_waiting(tickets[0], 0, Duration::from_mins(1))
             .is_some();
         assert_eq!((has_moved, is_sent), (!differs, !differs));
     }

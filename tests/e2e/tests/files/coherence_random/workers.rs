@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout for a worker's reply.
-const BOUND: Duration = Duration::from_secs(60);
+const BOUND: Duration = Duration::from_mins(1);
 
 /// The machine on which a test process performs its file operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -234,7 +234,7 @@ fn start(
     remote: &str,
 ) -> Worker {
     let place = |name: &str| folder.join(format!("channels/{number}.{name}"));
-    let mut job = Job::new(Duration::from_secs(24 * 3600));
+    let mut job = Job::new(Duration::from_hours(24));
     let program = arena.bin().join("afield");
     match site {
         Site::Home => {}

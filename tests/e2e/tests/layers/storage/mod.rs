@@ -37,7 +37,7 @@ fn differential(script: &str) -> Case {
 fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
     require(tools);
     let mut arena = Arena::with_node(mode);
-    let mut job = afield_e2e::Job::new(std::time::Duration::from_secs(180));
+    let mut job = afield_e2e::Job::new(std::time::Duration::from_mins(3));
     job.arguments = vec![
         "bash".into(),
         "-c".into(),

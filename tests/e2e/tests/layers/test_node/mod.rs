@@ -104,10 +104,10 @@ chmod +x script ~/private/file"##
         fs::write(arena.config().join("afield/config.toml"), section).unwrap();
         let bystander = arena.start(&Job {
             arguments: vec!["sleep".into(), "600".into()],
-            ..Job::new(Duration::from_secs(600))
+            ..Job::new(Duration::from_mins(10))
         });
         let job = arena.start(&Job {
-            timeout: Duration::from_secs(120),
+            timeout: Duration::from_mins(2),
             ..arena.afield(&[&["run", "--on", "node"], command].concat())
         });
         let mount_paths = MOUNT_PATHS.map(|path| base.join(path).display().to_string());

@@ -16,7 +16,7 @@ const PAGES: &str = concat!(
     include_str!("../../../../../docs/guides/clusters.md")
 );
 
-const TIME_MAX: Duration = Duration::from_secs(120);
+const TIME_MAX: Duration = Duration::from_mins(2);
 
 /// Returns the code block in [`PAGES`] that starts with `start`.
 fn recipe(start: &str) -> &'static str {

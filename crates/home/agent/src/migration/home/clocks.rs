@@ -36,8 +36,8 @@ impl Pause {
     pub(super) fn limit(why: ReturnReason<'_>) -> Duration {
         match why {
             ReturnReason::Waits(..) => Clocks::TOLERANCE,
-            ReturnReason::Drained => Duration::from_secs(24 * 3600),
-            _ => Duration::from_secs(300),
+            ReturnReason::Drained => Duration::from_hours(24),
+            _ => Duration::from_mins(5),
         }
     }
 

@@ -34,7 +34,7 @@ use waits::Waits;
 /// Shorter waits are never worth a hint.
 const WAITED_MIN: Timer = Timer::new("advice", Duration::from_secs(2), Duration::from_millis(500));
 /// Longer ones are, however long the job has run.
-const WAITED_MAX: Timer = Timer::new("advice", Duration::from_secs(300), Duration::from_millis(500));
+const WAITED_MAX: Timer = Timer::new("advice", Duration::from_mins(5), Duration::from_millis(500));
 
 /// The waits for Java's temporary files that are worth a hint.
 const JAVA_WAITS_MIN: u64 = 100;

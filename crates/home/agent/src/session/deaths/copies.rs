@@ -26,7 +26,7 @@ use crate::session::outages::Outages;
 use crate::threads::small_thread;
 
 /// Maximum time for all of a job's copies.
-const COPY_TIME_MAX: Duration = Duration::from_secs(300);
+const COPY_TIME_MAX: Duration = Duration::from_mins(5);
 
 /// The time after which the job's terminal says what it is waiting for.
 const SILENT_TIME_MAX: Duration = Duration::from_secs(3);

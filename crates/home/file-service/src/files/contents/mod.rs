@@ -54,7 +54,7 @@ const NEEDED_BYTES_MAX: u64 = 64 << 20;
 /// How recently a large file must have changed for home to hash it during a guest's `open`. Such a file is
 /// probably in home's page cache, so hashing is cheap. If the node wrote the same data, the hashes let it use
 /// its cached copy.
-const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
+const NEW_FILE_AGE_MAX: Duration = Duration::from_mins(10);
 
 /// Maximum size of a recently changed file that home hashes during a guest's `open`. The hashes let the node
 /// find the data in its cache, but the guest must wait for them even if it reads only a small part.

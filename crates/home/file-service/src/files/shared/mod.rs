@@ -61,7 +61,7 @@ const IDLE_ROUNDS_MAX: u32 = 16;
 const NAMES_MAX: Limit = Limit::new(1 << 14, 2);
 
 /// The time after which everything about an inode of a loose file system expires, such as its extended attributes.
-const LOOSE_LIFETIME: Duration = Duration::from_secs(600);
+const LOOSE_LIFETIME: Duration = Duration::from_mins(10);
 
 /// The coarsest resolution of timestamps. Lustre's is a second.
 pub(super) const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
@@ -469,6 +469,6 @@ mod tests {
         assert_eq!(pause_after(fast, 10, 1), PAUSE_MIN);
         assert_eq!(pause_after(fast, 1000, 1), Duration::from_secs(2));
         assert_eq!(pause_after(fast, 1000, 8), Duration::from_secs(16));
-        assert_eq!(pause_after(Duration::from_secs(60), 1, 1), PAUSE_MAX);
+        assert_eq!(pause_after(Duration::from_mins(1), 1, 1), PAUSE_MAX);
     }
 }

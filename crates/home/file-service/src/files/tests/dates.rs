@@ -93,6 +93,6 @@ fn no_change_is_older_than_a_date_in_the_near_future() {
     assert!(touch(&client, "dated", old, date) >= date);
     assert!(touch_inode(&client, create(&client, "undated", old), "undated", 0) >= date);
 
-    let far = date + Duration::from_secs(3600);
+    let far = date + Duration::from_hours(1);
     assert!(touch(&client, "far", old, far) < far);
 }

@@ -6,7 +6,7 @@ use super::super::proof::ConnectionParameters;
 use super::super::{Class, Core, Limits, ProtocolError, Time, Timeout};
 use crate::frame::Kind;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn end(allows_rest: bool) -> Core {
     let limits = Limits {
