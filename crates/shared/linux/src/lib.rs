@@ -1,12 +1,13 @@
 //! Interfaces to the Linux kernel that both home and nodes use.
 //!
-//! They cover `/proc`, cgroups, pidfds, ptrace, call injection, seccomp and atomic writes of files. Registers, call
+//! They cover `/proc`, cgroups, types of file systems, pidfds, ptrace, call injection, seccomp and atomic writes of files. Registers, call
 //! numbers and CPU features are in `arch`. This crate never assumes that a name is UTF-8.
 
 pub mod arch;
 pub mod atomic_file;
 pub mod cgroup;
 mod errno;
+pub mod file_systems;
 mod ids;
 pub mod inject;
 mod limit;

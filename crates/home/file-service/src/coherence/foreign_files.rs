@@ -16,6 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
+use afield_linux::file_systems::{FileSystemType, Property};
 use rustix::fs::{CWD, Mode, OFlags};
 
 use super::Writers;
@@ -31,10 +32,6 @@ const AGE_MIN: Duration = Duration::from_mins(1);
 ///
 /// Home needs this estimate only for other users' files, on which it cannot take a lease to detect writers.
 const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_hours(1);
-
-/// The `statfs` magic numbers of tmpfs, ramfs and hugetlbfs. These file systems never write pages back, so
-/// only the first write through a mapping updates the mtime.
-const MEMORY_FILE_SYSTEMS: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
 /// The mtime age at which home assumes that another user's file has no `mmap` writers. A process that kept
 /// writing through a mapping would have updated the mtime by then.
@@ -72,14 +69,14 @@ pub(super) fn writers(file: BorrowedFd<'_>) -> Writers {
 }
 
 fn is_quiescent(file: BorrowedFd<'_>) -> bool {
-    let (Ok(stat), Ok(system)) = (rustix::fs::fstat(file), rustix::fs::fstatfs(file)) else {
+    let (Ok(stat), Ok(kind)) = (rustix::fs::fstat(file), FileSystemType::of(file)) else {
         return false;
     };
     let Ok(seconds) = u64::try_from(stat.st_mtime) else {
         return true;
     };
     let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-    let least = match MEMORY_FILE_SYSTEMS.contains(&(system.f_type as u64)) {
+    let least = match kind.has(Property::NoWriteback) {
         true => AGE_WITHOUT_WRITEBACK,
         false => *AGE,
     };

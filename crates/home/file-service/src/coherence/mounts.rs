@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use afield_linux::file_systems::{FUSE, FileSystemType, NFS, Property, ZFS};
 use afield_linux::proc::mountinfo::{MOUNTS, Mount, parse};
 use afield_sync::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
@@ -14,44 +15,6 @@ use rustix::io::Errno;
 use super::event::DIRECTORY_MASK;
 use super::sources::{Interface, Sources};
 use super::sys;
-
-pub(crate) const BTRFS_MAGIC: u32 = 0x9123_683e;
-const NFS_MAGIC: u32 = 0x6969;
-const FUSE_MAGIC: u32 = 0x6573_5546;
-const ZFS_MAGIC: u32 = 0x2fc1_2fc1;
-
-/// The names and magic numbers of the file system types that change only through local system calls.
-const LOCAL_TYPES: [(&str, u32); 16] = [
-    ("ext2", 0xef53),
-    ("ext3", 0xef53),
-    ("ext4", 0xef53),
-    ("xfs", 0x5846_5342),
-    ("btrfs", BTRFS_MAGIC),
-    ("zfs", ZFS_MAGIC),
-    ("tmpfs", 0x0102_1994),
-    ("devtmpfs", 0x0102_1994),
-    ("ramfs", 0x8584_58f6),
-    ("overlay", 0x794c_7630),
-    ("ecryptfs", 0xf15f),
-    ("f2fs", 0xf2f5_2010),
-    ("bcachefs", 0xca45_1a4e),
-    ("squashfs", 0x7371_7368),
-    ("erofs", 0xe0f5_e1e2),
-    ("iso9660", 0x9660),
-];
-
-/// The magic numbers of the file system types that other machines can change too.
-const SHARED_TYPES: [(u32, Consistency); 9] = [
-    (NFS_MAGIC, Consistency::Strict),
-    (0x0bd0_0bd0, Consistency::Strict), // Lustre
-    (0x4750_4653, Consistency::Strict), // GPFS
-    (0x00c3_6400, Consistency::Strict), // CephFS
-    (0x1983_0326, Consistency::Loose),  // BeeGFS
-    (0xff53_4d42, Consistency::Loose),  // CIFS
-    (0xfe53_4d42, Consistency::Loose),  // SMB2
-    (0x0102_1997, Consistency::Loose),  // 9p
-    (FUSE_MAGIC, Consistency::Loose),   // also virtiofs
-];
 
 /// The FUSE types that make up their files' contents or attributes.
 const SYNTHETIC_TYPES: [&str; 3] = ["fuse.lxcfs", "fuse.gvfsd-fuse", "fuse.portal"];
@@ -65,15 +28,10 @@ const UNCACHED_NFS_OPTIONS: [&str; 5] = [
     "lookupcache=pos",
 ];
 
-pub(super) fn is_local_type(kind: &str) -> bool {
-    LOCAL_TYPES.iter().any(|(name, _)| *name == kind)
-}
-
 /// The guarantees of a shared file system's client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// A file that has just been opened has current attributes, and a name has one spelling. Inode numbers are unique, and
-    /// every change to a file or directory sets its ctime.
+    /// Those of [`Property::Strict`].
     Strict,
     /// None of these.
     Loose,
@@ -101,25 +59,24 @@ impl FileSystem {
         };
 
         let magic = sys::file_system(file.as_fd())?.0;
-        if magic == ZFS_MAGIC {
+        let kind = FileSystemType::with_magic(magic);
+        if kind.has(Property::TickTimes) {
             afield_link::file_clock::use_ticks_only();
         }
 
         Ok(match magic {
             _ if is_9p(file.as_fd())? => Self::Shared(Consistency::Loose),
-            NFS_MAGIC => find_option(&UNCACHED_NFS_OPTIONS)?
+            NFS => find_option(&UNCACHED_NFS_OPTIONS)?
                 .map_or(Self::Shared(Consistency::Strict), Self::UncachedNfs),
-            FUSE_MAGIC
-                if read_mounts().map(|(mounts, device)| has_type(&mounts, device, &SYNTHETIC_TYPES))? =>
-            {
+            FUSE if read_mounts().map(|(mounts, device)| has_type(&mounts, device, &SYNTHETIC_TYPES))? => {
                 Self::Other
             }
             // Events would report only one spelling of a name.
-            ZFS_MAGIC if find_option(&["caseinsensitive"])?.is_some() => Self::Other,
-            magic if LOCAL_TYPES.iter().any(|(_, local)| *local == magic) => Self::Local,
-            magic => (SHARED_TYPES.iter())
-                .find(|(shared, _)| *shared == magic)
-                .map_or(Self::Other, |(_, client)| Self::Shared(*client)),
+            ZFS if find_option(&["caseinsensitive"])?.is_some() => Self::Other,
+            _ if kind.has(Property::Local) => Self::Local,
+            _ if kind.has(Property::Strict) => Self::Shared(Consistency::Strict),
+            _ if kind.has(Property::Shared) => Self::Shared(Consistency::Loose),
+            _ => Self::Other,
         })
     }
 

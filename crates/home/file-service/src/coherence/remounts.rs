@@ -11,6 +11,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
 use afield_link::invalidation::Change;
+use afield_linux::file_systems::Property;
 use afield_linux::proc::mountinfo::{MOUNTS, Mount, parse};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{CWD, Mode, OFlags};
@@ -170,8 +171,7 @@ fn are_mounted(state: &State, list: &[u8]) -> bool {
     let mounts: Vec<_> = parse(list).collect();
     let may_ask = |mount: &&Mount<'_>| {
         let hidden = |other: &Mount<'_>| other.may_hang() && other.is_above(&mount.point);
-        let is_watchable =
-            super::mounts::is_local_type(mount.kind) || matches!(mount.kind, "cgroup" | "cgroup2");
+        let is_watchable = mount.has(Property::Local) || matches!(mount.kind, "cgroup" | "cgroup2");
         is_watchable && !mounts.iter().any(hidden)
     };
     let system = |mount: &Mount<'_>| {

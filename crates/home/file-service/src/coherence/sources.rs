@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use afield_linux::file_systems::BTRFS;
 use afield_linux::{Limit, Pid};
 use rustix::event::epoll;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -17,7 +18,7 @@ use rustix::io::Errno;
 use tracing::debug;
 
 use super::event::{self, DIRECTORY_MASK, Event, FILE_MASK, Key, LINK_MASK, NAME_EVENTS};
-use super::mounts::{BTRFS_MAGIC, FileSystem};
+use super::mounts::FileSystem;
 use super::sys;
 use crate::files::proc_path;
 
@@ -171,7 +172,7 @@ impl Sources {
         }
         let (kind, handle) = sys::handle(file)?;
 
-        let subvolume = (magic == BTRFS_MAGIC).then_some(file_system);
+        let subvolume = (magic == BTRFS).then_some(file_system);
         if !self.groups.contains_key(&subvolume) && self.groups.len() < GROUPS_MAX {
             let group = self.register(self.interface.new_group()?)?;
             self.groups.insert(subvolume, group);

@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
+use afield_linux::file_systems::{FileSystemType, Property};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -240,9 +241,7 @@ impl Subscription {
 
 /// Tests a regular file for writers with a lease. Returns `None` if no lease is available.
 pub(crate) fn has_writer(session: Option<&Subscription>, file: BorrowedFd<'_>) -> Option<bool> {
-    /// NFS, CIFS and SMB2 refuse a lease unless the server has delegated the file.
-    const DELEGATING: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
-    if DELEGATING.contains(&(rustix::fs::fstatfs(file).ok()?.f_type as u32)) {
+    if FileSystemType::of(file).ok()?.has(Property::DelegatedLeases) {
         return None;
     }
     let open = open_for_probe(file).ok()?;

@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
 use afield_link::identity::{NumberSpace, merged_inode};
+use afield_linux::file_systems::{FileSystemType, Property};
 use afield_sync::RwLock;
 use rustix::fs::{FileType, Statx, StatxAttributes};
 
@@ -118,10 +119,12 @@ impl Devices {
         if let Some(class) = self.device(device).class {
             return class;
         }
-        let Ok(figures) = rustix::fs::fstatfs(file) else {
-            return SizeReliability::Unknown;
+        let class = match FileSystemType::of(file) {
+            Ok(kind) if kind.has(Property::RealSizes) => SizeReliability::Real,
+            Ok(kind) if kind.has(Property::Pseudo) => SizeReliability::Pseudo,
+            Ok(_) => SizeReliability::Unknown,
+            Err(_) => return SizeReliability::Unknown,
         };
-        let class = classify(figures.f_type as u32);
         let mut table = self.table.write();
         if let Some(entry) = table.get_mut(&device) {
             entry.class = Some(class);
@@ -156,26 +159,5 @@ impl Devices {
         drop(table);
         let mut table = self.table.write();
         *table.entry(device).or_default()
-    }
-}
-
-/// Returns whether a `statfs` magic number denotes a regular file system, a pseudo one such as `/proc`, or an
-/// unknown one.
-fn classify(kind: u32) -> SizeReliability {
-    match kind {
-        // ext, XFS, btrfs, tmpfs, ramfs, overlay, F2FS, squashfs, EROFS, bcachefs, ZFS, NFS, CIFS, SMB2, Ceph, 9p, JFS,
-        // NILFS, FAT, exFAT, NTFS, ISO, UDF, hugetlbfs, eCryptfs
-        0xef53 | 0x5846_5342 | 0x9123_683e | 0x0102_1994 | 0x8584_58f6 | 0x794c_7630 | 0xf2f5_2010
-        | 0x7371_7368 | 0xe0f5_e1e2 | 0xca45_1a4e | 0x2fc1_2fc1 | 0x6969 | 0xff53_4d42 | 0xfe53_4d42
-        | 0x00c3_6400 | 0x0102_1997 | 0x3153_464a | 0x3434 | 0x4d44 | 0x2011_bab0 | 0x7366_746e | 0x9660
-        | 0x1501_3346 | 0x9584_58f6 | 0xf15f => SizeReliability::Real,
-        // proc, sysfs, debugfs, tracefs, cgroup, cgroup2, securityfs, SELinux, SMACK, BPF, pstore, efivarfs, configfs,
-        // binfmt_misc, devpts, RPC pipes, nsfs, mqueue, resctrl, autofs, fusectl
-        0x9fa0 | 0x6265_6572 | 0x6462_6720 | 0x7472_6163 | 0x0027_e0eb | 0x6367_7270 | 0x7363_6673
-        | 0xf97c_ff8c | 0x4341_5d53 | 0xcafe_4a11 | 0x6165_676c | 0xde5e_81e4 | 0x6265_6570 | 0x4249_4e4d
-        | 0x1cd1 | 0x6759_6969 | 0x6e73_6673 | 0x1980_0202 | 0x0765_5821 | 0x0187 | 0x6573_5543 => {
-            SizeReliability::Pseudo
-        }
-        _ => SizeReliability::Unknown,
     }
 }

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{Opcode, OpenRequest, ReadRequest, WriteReply, WriteRequest};
 use afield_linux::Pid;
+use afield_linux::file_systems::SELINUXFS;
 use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
@@ -20,8 +21,6 @@ use rustix::io::Errno;
 use super::decode::{Reply, RequestCursor};
 use super::devices::SizeReliability;
 use super::{Result, Tree, file_system_of, proc_path};
-
-const SELINUXFS_MAGIC: u32 = 0xf97c_ff8c;
 
 /// The kernel ignores the rest of a write.
 const LABEL_BYTES_MAX: u32 = 4096;
@@ -131,7 +130,7 @@ impl Labels {
             _ if !self.has_selinux => return Ok(false),
             Opcode::FileSystem if is_hidden => {
                 let mut figures = file_system_of(&*tree.descriptor(inode)?)?;
-                if figures.kind == SELINUXFS_MAGIC {
+                if figures.kind == SELINUXFS {
                     figures.mount_flags |= libc::ST_RDONLY as u32;
                 }
                 reply.record(&figures);

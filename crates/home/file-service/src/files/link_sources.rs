@@ -23,6 +23,7 @@ use std::sync::atomic::Ordering;
 
 use afield_link::deferred::{LINKS_MAX, LinkSource, SOURCES_MAX};
 use afield_linux::Limit;
+use afield_linux::file_systems::{FileSystemType, Property};
 use afield_sync::Mutex;
 use rustix::fs::{self, IFlags, Mode, OFlags, Statx, StatxAttributes, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
@@ -38,16 +39,6 @@ const FILES_MAX: Limit = Limit::new(SOURCES_MAX, 3);
 const RESTRICTIONS: StatxAttributes = StatxAttributes::IMMUTABLE
     .union(StatxAttributes::APPEND)
     .union(StatxAttributes::ENCRYPTED);
-
-/// ext, XFS, btrfs, tmpfs, F2FS and ZFS. A link on overlayfs may copy its file up, and bcachefs has subvolumes that `statx` does not show.
-const FILE_SYSTEMS: [u32; 6] = [
-    0xef53,
-    0x5846_5342,
-    0x9123_683e,
-    0x0102_1994,
-    0xf2f5_2010,
-    0x2fc1_2fc1,
-];
 
 /// A mount. The device tells btrfs subvolumes apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +110,7 @@ impl LinkSources {
             && stat.stx_mnt_id != 0
             && !stat.stx_attributes.intersects(RESTRICTIONS)
             && self.tree.inodes.chain.is_transparent()
-            && fs::fstatfs(directory).is_ok_and(|figures| FILE_SYSTEMS.contains(&(figures.f_type as u32)));
+            && FileSystemType::of(directory).is_ok_and(|kind| kind.has(Property::PlainLinks));
         if !is_plain {
             return None;
         }

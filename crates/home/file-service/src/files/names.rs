@@ -13,6 +13,7 @@ use afield_abi::fuse::{
 use afield_link::deferred::{Spares, links_source};
 use afield_linux::Pid;
 use afield_linux::cgroup::LimitFile;
+use afield_linux::file_systems::NSFS;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
 use rustix::io::Errno;
 
@@ -622,7 +623,6 @@ fn open_pipe(directory: &Arc<PathDescriptor>, name: &CStr) -> Option<OwnedFd> {
 /// follows these magic links directly, but the node's kernel looks up the text as a name in the same
 /// directory.
 fn open_namespace(directory: &Arc<PathDescriptor>, name: &CStr) -> Option<OwnedFd> {
-    const NSFS_MAGIC: i64 = 0x6e73_6673;
     let (link, number) = name.to_str().ok()?.strip_suffix(']')?.split_once(":[")?;
     // Elsewhere, the link could be one that a guest has made.
     if rustix::fs::fstatfs(&**directory).ok()?.f_type != rustix::fs::PROC_SUPER_MAGIC {
@@ -630,7 +630,7 @@ fn open_namespace(directory: &Arc<PathDescriptor>, name: &CStr) -> Option<OwnedF
     }
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let found = rustix::fs::openat(&**directory, link, flags, Mode::empty()).ok()?;
-    let is_namespace = rustix::fs::fstatfs(&found).ok()?.f_type as i64 == NSFS_MAGIC;
+    let is_namespace = rustix::fs::fstatfs(&found).ok()?.f_type as u32 == NSFS;
     let stat = stat_descriptor(&found).ok()?;
     (is_namespace && number.parse() == Ok(stat.stx_ino)).then_some(found)
 }

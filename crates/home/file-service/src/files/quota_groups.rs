@@ -5,11 +5,11 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::{fs, io};
 
-use crate::coherence::mounts::BTRFS_MAGIC;
+use afield_linux::file_systems::BTRFS;
 
 /// Returns whether a quota group limits writes to `file`, or might.
 pub(super) fn may_limit(file: BorrowedFd<'_>) -> bool {
-    if rustix::fs::fstatfs(file).is_ok_and(|figures| figures.f_type as u32 != BTRFS_MAGIC) {
+    if rustix::fs::fstatfs(file).is_ok_and(|figures| figures.f_type as u32 != BTRFS) {
         return false;
     }
     let find = || has_limit(Path::new("/sys/fs/btrfs"), rustix::fs::fstatvfs(file)?.f_fsid);

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::sync::LazyLock;
 
 use afield_abi::fuse::FileIoctl;
+use afield_linux::file_systems::{FileSystemType, Property};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{DupFlags, Errno};
 use rustix::mount::{MountAttrFlags, OpenTreeFlags};
@@ -215,11 +216,10 @@ pub fn has_quota(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
 
 /// Returns false if the kernel's statistics show that no file system of this type uses quotas.
 fn may_have_quotas(file: BorrowedFd<'_>) -> bool {
-    let statistics = match rustix::fs::fstatfs(file).map(|figures| figures.f_type) {
-        // `quotactl` never applies to these.
-        Ok(libc::OVERLAYFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC) => return false,
-        Ok(libc::EXT4_SUPER_MAGIC | libc::F2FS_SUPER_MAGIC | libc::TMPFS_MAGIC) => "sys/fs/quota/lookups",
-        Ok(libc::XFS_SUPER_MAGIC) => "fs/xfs/xqm",
+    let statistics = match FileSystemType::of(file) {
+        Ok(kind) if kind.has(Property::NoQuotactl) => return false,
+        Ok(kind) if kind.has(Property::CommonQuotas) => "sys/fs/quota/lookups",
+        Ok(kind) if kind.has(Property::XfsQuotas) => "fs/xfs/xqm",
         _ => return true,
     };
 

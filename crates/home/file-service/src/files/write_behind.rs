@@ -12,6 +12,8 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
+use afield_linux::file_systems::{FileSystemType, Property};
+
 use super::{quota_groups, sys};
 use crate::coherence::mounts::is_disguised;
 
@@ -70,23 +72,7 @@ pub(super) fn has_hidden_limit(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) 
 /// Returns true for a known local file system with enough free space for write-behind. The free space must
 /// far exceed the writes that all nodes can have in flight.
 pub(super) fn has_ample_blocks(figures: &rustix::fs::StatFs) -> bool {
-    is_known(figures.f_type as u32)
+    FileSystemType::with_magic(figures.f_type as u32).has(Property::SafeWrites)
         && figures.f_bsize >= BLOCK_BYTES_MIN
         && figures.f_bavail.saturating_mul(figures.f_bsize as u64) >= FREE_BYTES_MIN
-}
-
-/// Returns true if the `statfs` magic number `kind` denotes a file system suitable for write-behind. These
-/// are the local file systems ext, XFS, btrfs, tmpfs, overlay, F2FS, ZFS and bcachefs.
-fn is_known(kind: u32) -> bool {
-    matches!(
-        kind,
-        0xef53
-            | 0x5846_5342
-            | 0x9123_683e
-            | 0x0102_1994
-            | 0x794c_7630
-            | 0xf2f5_2010
-            | 0x2fc1_2fc1
-            | 0xca45_1a4e
-    )
 }

@@ -2,18 +2,14 @@
 
 use std::collections::HashMap;
 
+use crate::file_systems::{self, Property};
+
 /// Path of the mount table. Polling it reports mount changes.
 pub const MOUNTS: &str = "/proc/self/mountinfo";
 
 /// The last path components of a table's mount points. The value is true if a mount with that name may block
 /// indefinitely, as NFS or FUSE can.
 pub type MountNames = HashMap<Box<[u8]>, bool>;
-
-/// Type name prefixes of file systems served by another machine or process.
-const REMOTE_TYPES: [&str; 15] = [
-    "nfs", "cifs", "smb", "9p", "ceph", "afs", "coda", "lustre", "gfs", "ocfs", "fuse", "orangefs", "gpfs",
-    "beegfs", "virtiofs",
-];
 
 /// One line of `mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +71,12 @@ impl<'a> Mount<'a> {
 
     /// Returns true if the file system is served by another machine or process, which may not respond.
     pub fn may_hang(&self) -> bool {
-        REMOTE_TYPES.iter().any(|name| self.kind.starts_with(name))
+        self.has(Property::MayHang)
+    }
+
+    /// Returns whether the file system's type has `property`.
+    pub fn has(&self, property: Property) -> bool {
+        file_systems::name_has(self.kind, property)
     }
 
     /// Returns true if `point` is strictly below this mount's mount point.

@@ -4,11 +4,9 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::Errno;
+use crate::file_systems::{FileSystemType, Property};
 
 const F_SETSIG: libc::c_int = 10;
-
-/// The magic numbers of NFS, CIFS and SMB2, which refuse a lease unless the server has granted one.
-const NETWORK_FILE_SYSTEMS: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
 
 /// Returns whether the read-only `file` is also open for writing, or `None` if the kernel does not tell.
 pub fn has_writers(file: BorrowedFd<'_>) -> Option<bool> {
@@ -37,8 +35,7 @@ fn is_refused(file: BorrowedFd<'_>, kind: libc::c_int) -> Option<bool> {
     let Err(error) = set(file, kind).and_then(|()| release(file)) else {
         return Some(false);
     };
-    let is_remote =
-        rustix::fs::fstatfs(file).is_ok_and(|system| NETWORK_FILE_SYSTEMS.contains(&(system.f_type as u32)));
+    let is_remote = FileSystemType::of(file).is_ok_and(|kind| kind.has(Property::DelegatedLeases));
     (Errno::from(&error) == Errno::EAGAIN && !is_remote).then_some(true)
 }
 

@@ -25,6 +25,7 @@ use afield_link::contents::{
     self, CHUNK_BYTES, ContentInfo, Contents, DATA_BYTES_MAX, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX,
     SEGMENT_BYTES, Segment, Version, hash,
 };
+use afield_linux::file_systems::{FileSystemType, Property};
 use rustix::fs::{OFlags, Statx};
 use tracing::debug;
 
@@ -140,23 +141,9 @@ fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     open_unleased(file, flags).ok()
 }
 
-/// Returns whether the file's ctime reliably reveals writes through a new mapping. This depends on the file
-/// system, and is trivially true for read-only types such as squashfs. It is false for tmpfs, which does not
-/// update the ctime, and for overlayfs, whose underlying file system is unknown.
+/// Returns whether the file's ctime reliably reveals writes through a new mapping.
 fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
-    // ext, XFS, btrfs, F2FS, bcachefs, squashfs, EROFS, ISO
-    const KINDS: [u32; 8] = [
-        0xef53,
-        0x5846_5342,
-        0x9123_683e,
-        0xf2f5_2010,
-        0xca45_1a4e,
-        0x7371_7368,
-        0xe0f5_e1e2,
-        0x9660,
-    ];
-    rustix::fs::fstatfs(file).is_ok_and(|figures| KINDS.contains(&(figures.f_type as u32)))
-        && !is_disguised(file)
+    FileSystemType::of(file).is_ok_and(|kind| kind.has(Property::MappedCtime)) && !is_disguised(file)
 }
 
 /// Returns whether a file starts with one of the [`TOOLCHAIN_SIGNATURES`], and is no core dump.

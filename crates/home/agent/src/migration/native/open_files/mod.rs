@@ -20,6 +20,7 @@ use afield_image::{Binding, Image};
 use afield_link::migration::{Refusal, Tie};
 use afield_link::promotion::Contents;
 use afield_link::wire::{self, Descriptor, Inherited};
+use afield_linux::file_systems::{FileSystemType, Property};
 use afield_linux::kcmp::{is_watched, same_open_file};
 use afield_linux::owner::{self, Owner};
 use afield_linux::proc::{self, FdInfo, FileClass, Holders};
@@ -33,10 +34,6 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use crate::migration::MoveError;
 use crate::migration::removed::leads_to;
 use crate::session::Session;
-
-/// `statfs` magic numbers of mqueue and secretmem. Their regular files need more than `read` and `write`, so
-/// a process with one open cannot migrate.
-const SPECIAL_FILE_SYSTEMS: [u32; 2] = [0x1980_0202, 0x5345_434d];
 
 /// Files in `/proc/PID` that a migrating process must reopen on the node. If they stayed open at home, they
 /// would describe the deputy.
@@ -346,10 +343,9 @@ impl Entry {
             _ if self.class().is_anonymous_inode() => Some(rows::KERNEL_OBJECT),
             _ if self.info.locks().any(|lock| is_lease(&lock.kind)) => Some(rows::LEASE),
             FileType::Fifo | FileType::Socket => None,
-            FileType::RegularFile => {
-                let system = rustix::fs::fstatfs(&self.copy)?.f_type as u32;
-                SPECIAL_FILE_SYSTEMS.contains(&system).then_some(rows::UNKNOWN)
-            }
+            FileType::RegularFile => FileSystemType::of(&self.copy)?
+                .has(Property::SpecialFiles)
+                .then_some(rows::UNKNOWN),
             FileType::Directory if self.info.locks().next().is_some() => Some(rows::DIRECTORY_LOCK),
             // `F_NOTIFY` leaves no other trace.
             FileType::Directory if owner.id != Pid::NONE => Some(rows::DIRECTORY_NOTIFICATION),
