@@ -13,6 +13,7 @@ mod load;
 pub mod node_directories;
 pub mod node_storage;
 mod nodes;
+mod path_base;
 pub mod ports;
 mod show;
 pub mod slurm;
@@ -33,6 +34,7 @@ use tracing_subscriber::filter::Targets;
 
 use access::NodeAccess;
 pub use nodes::Target;
+pub use path_base::PathBase;
 
 /// Built-in target names that cannot be used as node names.
 pub const RESERVED_NAMES: [&str; 2] = ["embedded", "home"];

@@ -4,11 +4,9 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use afield_confine::paths::resolve;
 use afield_link::resources::NodeDirectory;
 
-use super::views::ConfiguredPath;
-use super::{Settings, absolute};
+use super::{PathBase, Settings};
 
 /// The value that stands for no directory.
 pub const NONE: &str = "none";
@@ -24,7 +22,7 @@ pub enum SyntaxError {
 }
 
 /// Parses a directory, without resolving its path in the job.
-pub fn parse(text: &OsStr) -> Result<NodeDirectory, SyntaxError> {
+pub fn parse(text: &OsStr, base: &PathBase) -> Result<NodeDirectory, SyntaxError> {
     let mut parts: Vec<&[u8]> = text.as_bytes().split(|&byte| byte == b':').collect();
     let access = parts.pop_if(|last| matches!(*last, b"ro" | b"rw"));
     let (source, target) = match parts[..] {
@@ -34,24 +32,22 @@ pub fn parse(text: &OsStr) -> Result<NodeDirectory, SyntaxError> {
     };
 
     Ok(NodeDirectory {
-        target: expand(OsStr::from_bytes(target).into()).into(),
+        target: base.expand(OsStr::from_bytes(target).as_ref()).into(),
         source: Some(OsStr::from_bytes(source).into()),
         is_writable: !matches!(access, Some(b"ro")),
     })
 }
 
-/// Expands a leading `~`, which a shell leaves alone in the middle of a word.
-pub fn expand(path: PathBuf) -> PathBuf {
-    ConfiguredPath::try_from(path.clone()).map_or(path, |path| path.0)
-}
-
-/// Returns the path at which a job sees `given`. It identifies a volume.
+/// Like [`PathBase::target_of`], in this process's directories.
 pub fn target_of(given: &Path) -> PathBuf {
-    resolve(&absolute(expand(given.to_owned()))).path
+    PathBase::of_process().target_of(given)
 }
 
 pub fn check_saved(text: &str) -> Result<(), SyntaxError> {
-    match parse(text.as_ref())?.target().is_absolute() {
+    match parse(text.as_ref(), &PathBase::of_process())?
+        .target()
+        .is_absolute()
+    {
         true => Ok(()),
         false => Err(SyntaxError::Relative),
     }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use afield_confine::grant::{Grant, variable};
 use afield_confine::paths::protection;
 use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
 use afield_view::Rules;
 use serde::{Deserialize, Serialize};
 
@@ -126,14 +127,19 @@ impl Settings {
             signals: rights.signals,
             hooks: rights.hooks,
             protected: self.protected(),
-            runtime: absolute(self.runtime().common().path()),
+            runtime: absolute(self.common_runtime().path()),
         })
+    }
+
+    /// Returns the directory that contains those of all the user's agents, whatever their batch job.
+    fn common_runtime(&self) -> RuntimeDir {
+        RuntimeDir::at(&self.runtime_dir.value).common()
     }
 
     /// Returns rules that protect afield's own files from a confined job. The rules make the configuration
     /// read-only, and hide afield's sockets, private key and stored data.
     pub fn protected(&self) -> Rules {
-        let (runtime, key) = (self.runtime().common(), self.key());
+        let (runtime, key) = (self.common_runtime(), self.key());
         let hidden: [&Path; 5] = [
             runtime.path(),
             &key,

@@ -1,24 +1,30 @@
 //! The inputs of a job's plan other than its arguments and the settings.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use afield_deputy::run::program;
 use afield_proto::print_notice;
 
 use super::fallback;
 use crate::cli::Run;
-use crate::config::{ConfigError, Settings};
+use crate::config::{ConfigError, PathBase, Settings};
 use crate::failure::Failure;
+use crate::project::git::GitVariables;
 use crate::project::{self, Approval, ProjectFile};
 
 /// Exists only in a sandbox, whose job already has its options.
 const SANDBOX_MARK: &str = "/.afield/proc";
 
 pub struct Facts {
-    /// The working directory, or the root if that has been removed.
-    pub directory: PathBuf,
-    /// The variable `PATH`.
-    pub search_path: Option<OsString>,
+    pub base: PathBase,
+    pub git: GitVariables,
+    /// For a job in a project, the absolute path at which home has its program.
+    pub program: Option<PathBuf>,
+    /// For a job that encrypts, the regular files that it inherits for writing.
+    pub outputs: Vec<PathBuf>,
     /// The variable `TMPDIR`.
     pub temporary: Option<OsString>,
     /// Whether an `afield.toml` has been looked for.
@@ -45,10 +51,10 @@ pub enum Whereabouts {
 
 impl Facts {
     pub fn gather(arguments: &Run, settings: &Settings) -> Result<Self, Failure> {
-        let directory = std::env::current_dir().ok();
+        let base = PathBase::of_process();
         let seeks_project =
             !arguments.no_project && !project::is_ignored()? && !Path::new(SANDBOX_MARK).exists();
-        let project = match &directory {
+        let project = match &base.working {
             Some(directory) if seeks_project => {
                 // Another user's file in `/tmp` must stop no job.
                 let ignore = |error: &_| print_notice(format!("ignoring {error}"));
@@ -57,15 +63,41 @@ impl Facts {
             _ => None,
         };
 
+        let program = project
+            .as_ref()
+            .and_then(|_| find_program(arguments.command.first()?));
+        let encrypts = !arguments.view.storage.encrypt.is_empty() || !settings.layers.encrypt.is_empty();
         Ok(Self {
-            directory: directory.unwrap_or_else(|| "/".into()),
-            search_path: std::env::var_os("PATH"),
+            git: GitVariables::of_process(),
+            program: program.map(|path| base.absolute(&path)),
+            outputs: match encrypts {
+                true => inherited_outputs().map_err(Failure::internal)?,
+                false => Vec::new(),
+            },
             temporary: std::env::var_os("TMPDIR"),
             seeks_project,
             project,
-            absence: fallback::absence(arguments, settings)?,
+            absence: fallback::absence(arguments, settings, &base)?,
+            base,
         })
     }
+}
+
+fn find_program(name: &OsStr) -> Option<PathBuf> {
+    let search = std::env::var_os("PATH");
+    let path = program::find(name.as_bytes(), search.as_deref().map(OsStrExt::as_bytes)).ok()?;
+    Some(OsString::from_vec(path).into())
+}
+
+fn inherited_outputs() -> io::Result<Vec<PathBuf>> {
+    let links = std::fs::read_dir("/proc/self/fd")?.collect::<io::Result<Vec<_>>>()?;
+    // The mode of such a link shows how the descriptor was opened.
+    Ok(links
+        .into_iter()
+        .filter(|link| link.metadata().is_ok_and(|link| !link.permissions().readonly()))
+        .flat_map(|link| link.path().read_link())
+        .filter(|path| path.is_file())
+        .collect())
 }
 
 fn locate(directory: &Path, settings: &Settings) -> Result<Option<Found>, ConfigError> {

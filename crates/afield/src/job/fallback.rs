@@ -10,25 +10,25 @@ use afield_proto::reports::NodeState;
 
 use super::resources;
 use crate::cli::Run;
-use crate::config::Settings;
+use crate::config::{PathBase, Settings};
 use crate::contact::choice::is_provided;
 use crate::contact::{Agent, NAMED_TIME_MAX, Need};
 use crate::failure::Failure;
 
 /// Returns whether the job may fall back. A spread job does without absent nodes anyway, and home may lack a node's directories.
-pub fn is_possible(arguments: &Run, settings: &Settings) -> Result<bool, Failure> {
+pub fn is_possible(arguments: &Run, settings: &Settings, base: &PathBase) -> Result<bool, Failure> {
     let saved = settings.saved_directories(&settings.on.value);
     let is_excluded = settings.spread.value || arguments.fallback && arguments.contain.contain;
     Ok(settings.fallback.value
         && !is_excluded
-        && resources::requested(&arguments.view.resources, saved)?.is_empty())
+        && resources::requested(&arguments.view.resources, saved, base)?.is_empty())
 }
 
 /// If the job may fall back and no node that it stands for is up, returns the notice that says so.
-pub fn absence(arguments: &Run, settings: &Settings) -> Result<Option<String>, Failure> {
+pub fn absence(arguments: &Run, settings: &Settings, base: &PathBase) -> Result<Option<String>, Failure> {
     // Home may lack the devices too.
     let name = &settings.on.value;
-    if !is_possible(arguments, settings)?
+    if !is_possible(arguments, settings, base)?
         || !arguments.view.devices.request().is_empty()
         || name == "home"
         || name == "embedded"

@@ -19,8 +19,7 @@ use super::contain::Container;
 use super::plan::Plan;
 use super::resources;
 use crate::cli::{Run, ViewOptions};
-use crate::config::node_directories::target_of;
-use crate::config::{Source, environment};
+use crate::config::{PathBase, Source, environment};
 use crate::failure::{Failure, about};
 use crate::project::{self, Approval, ProjectFile};
 
@@ -49,11 +48,12 @@ pub(super) fn describe(plan: &Plan, container: &Container, node: &str) -> Result
         private_tmp: container.is_apart,
         ..plan.layers.clone()
     };
-    let directories = resources::requested(&view.resources, saved)?.directories;
+    let base = &plan.needs.base;
+    let directories = resources::requested(&view.resources, saved, base)?.directories;
 
     let description = Description {
         node: node.to_owned(),
-        options: demands(&view, &container.ports, saved)?,
+        options: demands(&view, &container.ports, saved, base)?,
         directories: directories.into_iter().map(|it| it.target).collect(),
         is_at_home: node == "embedded" && (on.value == "home" || on.source == Source::Default),
     };
@@ -91,7 +91,12 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
         )));
     }
 
-    let mut wanted = demands(&arguments.view, &arguments.contain.ports(), &[])?;
+    let mut wanted = demands(
+        &arguments.view,
+        &arguments.contain.ports(),
+        &[],
+        &PathBase::of_process(),
+    )?;
     wanted.extend(has_checkpoints.then(|| "--checkpoint-every".to_owned()));
     if let Some(option) = wanted.difference(&job.options).last() {
         return Err(Failure::internal(format!(
@@ -161,9 +166,13 @@ impl MissingVolume {
         let has_same_home = environment("HOME") == std::env::var_os("HOME");
         let is_present = |path: &PathBuf| job.directories.iter().any(|it| path.starts_with(it));
         let entries = project.volumes.into_iter().map(toml::Spanned::into_inner);
+        let base = PathBase::of_process();
         let entry = entries
             .filter(|entry| has_same_home || !entry.starts_with("~"))
-            .find(|entry| file.locate(entry, false).is_some_and(|path| !is_present(&path)));
+            .find(|entry| {
+                file.locate(entry, false, &base)
+                    .is_some_and(|path| !is_present(&path))
+            });
         Ok(match entry {
             Some(entry) if file.approval_without_settings(environment)? == Approval::Valid => {
                 Some(Self { file, entry })
@@ -181,12 +190,17 @@ impl std::fmt::Display for MissingVolume {
 }
 
 /// Lists the options that a running job cannot acquire, in a form that is the same in every directory.
-fn demands(view: &ViewOptions, ports: &Ports, saved: &[String]) -> Result<BTreeSet<String>, Failure> {
+fn demands(
+    view: &ViewOptions,
+    ports: &Ports,
+    saved: &[String],
+    base: &PathBase,
+) -> Result<BTreeSet<String>, Failure> {
     let (storage, devices) = (&view.storage, view.devices.request());
     let paths = |option: &str, paths: &[PathBuf]| -> BTreeSet<String> {
         paths
             .iter()
-            .map(|path| format!("{option} {}", target_of(path).display()))
+            .map(|path| format!("{option} {}", base.target_of(path).display()))
             .collect()
     };
 
@@ -207,7 +221,7 @@ fn demands(view: &ViewOptions, ports: &Ports, saved: &[String]) -> Result<BTreeS
     all.extend(paths("--scratch-writable", &storage.scratch_writable));
     all.extend(paths("--encrypt", &storage.encrypt));
 
-    let directories = resources::requested(&view.resources, saved)?.directories;
+    let directories = resources::requested(&view.resources, saved, base)?.directories;
     all.extend(directories.iter().map(|it| match it.source {
         Some(_) => format!(
             "{it}:{}{}",

@@ -1,6 +1,7 @@
 //! Resolves a job's arguments, the settings and the project's file into a plan.
 //!
 //! Planning reads files, to resolve paths and names. It creates nothing, prints nothing, and contacts neither the agent nor a node.
+//! The environment and the working directory reach it only as [`Facts`].
 
 use std::ffi::OsString;
 use std::io;
@@ -18,7 +19,7 @@ use super::{fallback, temporary, view};
 use crate::cli::checkpoint::Periodic;
 use crate::cli::reporting::ReportOptions;
 use crate::cli::{Run, ViewOptions};
-use crate::config::{Options, Settings, Source};
+use crate::config::{Options, PathBase, Settings, Source};
 use crate::failure::Failure;
 
 pub struct Plan {
@@ -99,12 +100,13 @@ pub fn plan(
         (has_checkpoints, "--checkpoint-every"),
         (retries > 0, "--retry"),
         (
-            arguments.fallback && !fallback::is_possible(arguments, settings)?,
+            arguments.fallback && !fallback::is_possible(arguments, settings, &facts.base)?,
             "--fallback",
         ),
     ];
     let needs = Needs {
         options: layers.resources.clone(),
+        base: facts.base.clone(),
         is_contained: container.is_some(),
         conflict: movers
             .into_iter()
@@ -116,7 +118,7 @@ pub fn plan(
     };
 
     check_combinations(arguments, &settings)?;
-    let view = view::describe(&layers, &settings, &facts.directory)?;
+    let view = view::describe(&layers, &settings, facts)?;
     let has_layers = !view.is_plain() || layers.private_tmp || settings.layers.private_tmp;
     if has_checkpoints && (has_layers || layers.has_layers()) {
         return Err(Failure::internal(CONFINED_CHECKPOINT));
@@ -133,7 +135,7 @@ pub fn plan(
         own: if is_native {
             Vec::new()
         } else {
-            own_directories(&arguments.own, &settings, &added)?
+            own_directories(&arguments.own, &settings, &added, &facts.base)?
         },
         own_entries: added.own_entries,
         stay: arguments.stay || container.is_some() || !settings.scheduling.compute_at_home.value,
@@ -209,10 +211,11 @@ fn own_directories(
     given: &[PathBuf],
     settings: &Settings,
     added: &Additions,
+    base: &PathBase,
 ) -> Result<Vec<PathBuf>, Failure> {
-    let resolve = |name: &Path| match name.is_file() {
-        true => std::fs::canonicalize(name),
-        false => future_directory(&std::path::absolute(name)?),
+    let resolve = |name: &Path| match base.try_absolute(name)? {
+        path if path.is_file() => std::fs::canonicalize(path),
+        path => future_directory(&path),
     };
     let checked = given.iter().map(|name| {
         let remedy = "name a directory in which the job makes files, or a file that it locks";

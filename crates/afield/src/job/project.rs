@@ -16,14 +16,11 @@
 //! A job fails if a volume hides home's copy of its program. Only the command itself is checked, so `time target/debug/app` is not.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fmt::Display;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use afield_confine::copies::{has_other_files, is_copy};
 use afield_confine::paths::enters;
-use afield_deputy::run::program;
 use afield_link::copies::Selection;
 use afield_link::ports::PortPair;
 use afield_proto::print_notice;
@@ -35,7 +32,7 @@ use super::facts::{Facts, Found, Whereabouts};
 use super::{resources, view};
 use crate::cli::Run;
 use crate::config::ports::Publish;
-use crate::config::{Settings, Source, absolute};
+use crate::config::{Settings, Source};
 use crate::failure::Failure;
 use crate::project::{Approval, Contain, Project, ProjectFile, copy_patterns, path_of, tracked};
 
@@ -189,8 +186,12 @@ impl Merger<'_> {
     /// Returns whether a job with `--fallback` does without the file. cargo's runner is started for what home has built, which a
     /// volume would hide.
     fn yields_to_fallback(&mut self, project: &Project) -> bool {
-        let is_built =
-            |entry: &&PathBuf| has_other_files(&path_of(&self.file.root, entry), &self.settings.state);
+        let is_built = |entry: &&PathBuf| {
+            has_other_files(
+                &path_of(&self.file.root, entry, &self.facts.base),
+                &self.settings.state,
+            )
+        };
         let volumes = project.volumes.iter().map(toml::Spanned::get_ref);
         let Some(entry) = volumes.filter(|_| self.settings.fallback.value).find(is_built) else {
             return false;
@@ -205,7 +206,7 @@ impl Merger<'_> {
     }
 
     fn locate(&mut self, entry: &Path, may_be_file: bool) -> Option<PathBuf> {
-        let target = self.file.locate(entry, may_be_file);
+        let target = self.file.locate(entry, may_be_file, &self.facts.base);
         if target.is_none() {
             self.note(format!(
                 "`{}` is left out: its path has a symbolic link, or it is not a directory{}",
@@ -217,7 +218,7 @@ impl Merger<'_> {
     }
 
     fn volumes(&mut self, project: &Project) -> Result<(Vec<PathBuf>, Vec<Selection>), Failure> {
-        let (settings, given) = (self.settings, &self.run.view);
+        let (settings, given, base) = (self.settings, &self.run.view, &self.facts.base);
         if project.volumes.is_empty() {
             return Ok(Default::default());
         }
@@ -229,9 +230,12 @@ impl Merger<'_> {
             return Ok(Default::default());
         }
 
-        let mut view = view::rules_only(given, settings, &self.facts.directory)?;
-        view.resources =
-            resources::requested(&given.resources, settings.saved_directories(&settings.on.value))?;
+        let mut view = view::rules_only(given, settings, base)?;
+        view.resources = resources::requested(
+            &given.resources,
+            settings.saved_directories(&settings.on.value),
+            base,
+        )?;
         let (mut added, mut copies) = (Vec::new(), Vec::new());
         for entry in &project.volumes {
             let Some(target) = self.locate(entry.get_ref(), false) else {
@@ -251,21 +255,23 @@ impl Merger<'_> {
             }
         }
 
-        self.notes.extend(tracked::check(self.file, &added)?);
+        self.notes.extend(tracked::check(
+            self.file,
+            &added,
+            base.directory(),
+            &self.facts.git,
+        )?);
         Ok((added, copies))
     }
 
     /// Fails if home has the job's program in `volume`. The job would run an older build instead, or find none.
     fn check_program(&self, volume: &Path) -> Result<(), Failure> {
-        let search = self.facts.search_path.as_deref().map(OsStrExt::as_bytes);
-        let find = |name: &OsString| program::find(name.as_bytes(), search);
-        let Some(Ok(path)) = self.run.command.first().map(find) else {
+        let Some(path) = &self.facts.program else {
             return Ok(());
         };
 
-        let path = absolute(OsString::from_vec(path));
         let is_homes = |step: &Path| step.starts_with(volume) && !is_copy(volume, step, &self.settings.state);
-        if !enters(&path, true, is_homes) {
+        if !enters(path, true, is_homes) {
             return Ok(());
         }
         Err(failure!(

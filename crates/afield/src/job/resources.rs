@@ -9,8 +9,8 @@ use afield_view::{Access, View};
 
 use crate::cli::Run;
 use crate::cli::resources::ResourceOptions;
-use crate::config::node_directories::{NONE, parse, target_of};
-use crate::config::{Settings, Source, Target};
+use crate::config::node_directories::{NONE, parse};
+use crate::config::{PathBase, Settings, Source, Target};
 use crate::failure::Failure;
 
 /// Returns the volume that a job sees at `target`.
@@ -23,17 +23,26 @@ pub fn volume(target: PathBuf) -> NodeDirectory {
 }
 
 /// Returns what a job asks for, on a node with the `saved` directories.
-pub fn requested(options: &ResourceOptions, saved: &[String]) -> Result<NodeResources, Failure> {
+pub fn requested(
+    options: &ResourceOptions,
+    saved: &[String],
+    base: &PathBase,
+) -> Result<NodeResources, Failure> {
     let directory = |text: &OsStr| {
-        let parsed = parse(text).map_err(|why| failure!("--node-dir {}: {why}", text.display()));
+        let parsed = parse(text, base).map_err(|why| failure!("--node-dir {}: {why}", text.display()));
         parsed.map(|it| NodeDirectory {
-            target: target_of(it.target()).into(),
+            target: base.target_of(it.target()).into(),
             ..it
         })
     };
     let given = options.node_dir.iter().filter(|text| *text != NONE);
     let mut directories = given.map(|text| directory(text)).collect::<Result<Vec<_>, _>>()?;
-    directories.extend(options.node_volume.iter().map(|path| volume(target_of(path))));
+    directories.extend(
+        options
+            .node_volume
+            .iter()
+            .map(|path| volume(base.target_of(path))),
+    );
 
     // An option takes the place of a saved directory with the same path.
     for text in saved.iter().filter(|_| !options.node_dir.contains(&NONE.into())) {
@@ -65,6 +74,8 @@ pub fn is_node_open(has_volume: bool, arguments: &Run, settings: &Settings) -> R
 /// The resources that a job needs on its node, apart from the directories that are saved with that node.
 pub struct Needs {
     pub options: ResourceOptions,
+    /// Where the relative paths of `options` start.
+    pub base: PathBase,
     pub is_contained: bool,
     /// An option that may take the job to another machine.
     pub conflict: Option<&'static str>,
@@ -73,7 +84,7 @@ pub struct Needs {
 impl Needs {
     /// Returns the job's resources on a node with the `saved` directories.
     pub fn on_node(&self, saved: &[String]) -> Result<NodeResources, Failure> {
-        let mut resources = requested(&self.options, saved)?;
+        let mut resources = requested(&self.options, saved, &self.base)?;
         resources.is_contained = self.is_contained;
         let Some(option) = self.conflict.filter(|_| !resources.is_empty()) else {
             return Ok(resources);

@@ -43,7 +43,7 @@ pub fn start(plan: &Plan) -> Result<u8, Failure> {
         false => plan.settings.clone(),
     };
     periodic::begin(plan, settings)?;
-    let mut view = view::prepare(plan.view.clone(), &plan.layers, settings)?;
+    let mut view = view::prepare(plan.view.clone(), &plan.layers, settings, &plan.needs.base)?;
     let mut reporting = plan.reports.open(settings.spread.value)?;
 
     if settings.spread.value {

@@ -14,11 +14,11 @@ use afield_gocryptfs::{CONFIG_FILE, Config, MasterKey};
 use afield_scratch::ScratchStore;
 use afield_view::{Encrypted, Scratch, View};
 
+use super::facts::Facts;
 use super::password::Password;
 use crate::cli::StorageOptions;
-use crate::config::node_directories::{expand, target_of};
 use crate::config::views::ConfiguredPath;
-use crate::config::{Settings, absolute};
+use crate::config::{PathBase, Settings};
 use crate::failure::{Failure, error_text};
 
 /// The directories that `--scratch` makes writable by default, whoever owns their files. This lets a user try
@@ -27,9 +27,9 @@ const WRITABLE_DEFAULT: [&str; 2] = ["/usr/local", "/opt"];
 
 /// Merges paths from the command line (`given`) and from the configuration into a sorted list of canonical
 /// paths without duplicates.
-fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
+fn combine(given: &[PathBuf], configured: &[ConfiguredPath], base: &PathBase) -> Vec<PathBuf> {
     let paths = given.iter().chain(configured.iter().map(|path| &path.0));
-    let mut paths: Vec<_> = paths.map(|path| target_of(path)).collect();
+    let mut paths: Vec<_> = paths.map(|path| base.target_of(path)).collect();
     paths.sort();
     paths.dedup();
     paths
@@ -37,16 +37,21 @@ fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
 
 /// Returns the directory that stores the copy-on-write changes of `--scratch` jobs: `option` (from
 /// `--scratch-dir`), else the configured one, else the default.
-pub fn store(option: Option<&Path>, settings: &Settings) -> PathBuf {
+pub fn store(option: Option<&Path>, settings: &Settings, base: &PathBase) -> PathBuf {
     let configured = settings.layers.scratch_dir.as_ref().map(|path| &*path.0);
-    target_of(option.or(configured).unwrap_or(&settings.default_scratch()))
+    base.target_of(option.or(configured).unwrap_or(&settings.default_scratch()))
 }
 
 /// Adds the `--scratch` (copy-on-write) and `--encrypt` settings from the options and the configuration to
 /// `view`. Call [`prepare`] afterwards to create the storage and obtain the keys.
-pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) -> Result<(), Failure> {
-    let layers = &settings.layers;
-    let mut roots = combine(&options.scratch, &layers.scratch);
+pub fn describe(
+    view: &mut View,
+    options: &StorageOptions,
+    settings: &Settings,
+    facts: &Facts,
+) -> Result<(), Failure> {
+    let (layers, base) = (&settings.layers, &facts.base);
+    let mut roots = combine(&options.scratch, &layers.scratch, base);
     // After a typing mistake, the job would change the intended files.
     if let Some(missing) = roots.iter().find(|root| !root.exists()) {
         bail!(
@@ -58,7 +63,7 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
         roots.push("/".into());
     }
     if !roots.is_empty() {
-        let store = store(options.scratch_dir.as_deref(), settings);
+        let store = store(options.scratch_dir.as_deref(), settings, base);
         if !store.starts_with(&settings.state) {
             view.rules.push(protection(&[], std::slice::from_ref(&store)));
         }
@@ -66,6 +71,7 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
         let writable = combine(
             &options.scratch_writable,
             layers.scratch_writable.as_deref().unwrap_or(&default),
+            base,
         );
         view.scratch = Some(Scratch {
             roots,
@@ -73,7 +79,7 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
             writable,
         });
     }
-    for directory in combine(&options.encrypt, &layers.encrypt) {
+    for directory in combine(&options.encrypt, &layers.encrypt, base) {
         let outer = view.encrypt.last().map(|outer| &outer.directory);
         let inner = outer
             .filter(|outer| directory.starts_with(outer))
@@ -95,24 +101,15 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
     if view.encrypt.is_empty() && (options.password_file.is_some() || options.password_command.is_some()) {
         bail!("a password was given, but nothing is encrypted: add `--encrypt DIR`");
     }
-    refuse_plain_outputs(view)
+    refuse_plain_outputs(view, &facts.outputs)
 }
 
 /// Fails if a file that is written without passing through the layers lies in an encrypted directory.
-fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
+fn refuse_plain_outputs(view: &View, inherited: &[PathBuf]) -> Result<(), Failure> {
     if view.encrypt.is_empty() {
         return Ok(());
     }
 
-    // The mode of such a link shows how the descriptor was opened.
-    let links = fs::read_dir("/proc/self/fd")
-        .and_then(|links| links.collect::<io::Result<Vec<_>>>())
-        .map_err(Failure::internal)?;
-    let inherited = links
-        .into_iter()
-        .filter(|link| link.metadata().is_ok_and(|link| !link.permissions().readonly()))
-        .flat_map(|link| link.path().read_link())
-        .filter(|path| path.is_file());
     let store = view.scratch.iter().map(|scratch| scratch.store.clone());
     let is_encrypted = |path: &PathBuf| {
         view.encrypt.iter().any(|tree| path.starts_with(&tree.directory))
@@ -121,7 +118,7 @@ fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
                 .exists()
     };
 
-    let mut outputs = inherited.chain(store).chain(view.audit.clone());
+    let mut outputs = inherited.iter().cloned().chain(store).chain(view.audit.clone());
     match outputs.find(is_encrypted) {
         Some(path) => Err(failure!(
             "{} would be plaintext in an encrypted directory; choose another place, or let the job open it, as \
@@ -134,7 +131,12 @@ fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
 
 /// Creates the directory that stores a job's copy-on-write changes (`--scratch`), and obtains the keys of its
 /// `--encrypt` directories.
-pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -> Result<(), Failure> {
+pub fn prepare(
+    view: &mut View,
+    options: &StorageOptions,
+    settings: &Settings,
+    base: &PathBase,
+) -> Result<(), Failure> {
     if let Some(Scratch { store, .. }) = &view.scratch {
         ScratchStore::create(store).map_err(|error| failure!("--scratch: {error}"))?;
         if io::stderr().is_terminal()
@@ -155,7 +157,7 @@ pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -
         ),
         (file, command) => (file.as_ref(), command.as_deref()),
     };
-    let file = file.map(|file| absolute(expand(file.clone())));
+    let file = file.map(|file| base.absolute(&base.expand(file)));
     let password = Password::new(file.as_deref(), command).map_err(Failure::internal)?;
     // Otherwise the node could read the password like any other file.
     if let Some(file) = file

@@ -16,12 +16,13 @@ pub fn is_kept(facts: &Facts, root: Option<&Path>, view: &View) -> bool {
     let Some(path) = facts.temporary.as_ref().filter(|path| !path.is_empty()) else {
         return false;
     };
-    let path = facts.directory.join(path);
+    let directory = facts.base.directory();
+    let path = directory.join(path);
     let real = resolve(&path).path;
 
-    let checkout = || Checkout::containing(&facts.directory).map(|checkout| checkout.root);
+    let checkout = || Checkout::containing(directory).map(|checkout| checkout.root);
     let root = root.map(Path::to_owned).or_else(checkout);
-    let root = root.as_deref().unwrap_or(&facts.directory);
+    let root = root.as_deref().unwrap_or(directory);
     let is_inside = !Path::new("/tmp").starts_with(root) && enters(&path, true, |it| it.starts_with(root));
 
     // The plaintext of `--encrypt` must not reach an ordinary directory.

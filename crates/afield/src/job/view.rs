@@ -2,6 +2,7 @@
 //! `afield run` and the configuration.
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -13,18 +14,18 @@ use afield_linux::Pid;
 use afield_proto::place::{NamedNode, Place};
 use afield_view::{Access, PrivateTmp, View};
 
+use super::facts::Facts;
 use super::storage;
 use crate::cli::ViewOptions;
-use crate::config::node_directories::expand;
 use crate::config::views::ConfiguredPath;
-use crate::config::{Settings, absolute};
+use crate::config::{PathBase, Settings};
 use crate::failure::{Failure, about, error_text};
 use crate::sys;
 
 /// Returns a new job's isolation settings, as far as they need no side effect. Fails if they cannot be enforced.
-pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) -> Result<View, Failure> {
-    let layers = &settings.layers;
-    let [read_only, hide, allow] = paths(options, settings)?;
+pub fn describe(options: &ViewOptions, settings: &Settings, facts: &Facts) -> Result<View, Failure> {
+    let (layers, base) = (&settings.layers, &facts.base);
+    let [read_only, hide, allow] = paths(options, settings, base)?;
     let audit = options
         .audit
         .as_ref()
@@ -32,7 +33,7 @@ pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) ->
     let mut view = View {
         devices: options.devices.request(),
         no_network: options.no_network || layers.no_network,
-        audit: audit.map(|path| resolve(&absolute(path)).path),
+        audit: audit.map(|path| resolve(&base.absolute(path)).path),
         ..View::default()
     };
     view.resources.network = options.resources.node_network;
@@ -49,6 +50,7 @@ pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) ->
         view.rules.push(protection(&read_only, &[]));
     }
     if !hide.is_empty() || !allow.is_empty() {
+        let directory = base.directory();
         let rules = visibility(&hide, &allow, directory);
         if rules.access(directory) == Access::Hidden {
             bail!(
@@ -62,7 +64,7 @@ pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) ->
         view.rules.push(rules);
     }
 
-    storage::describe(&mut view, &options.storage, settings)?;
+    storage::describe(&mut view, &options.storage, settings, facts)?;
     if settings.spread.value && (layers.private_tmp || !view.is_plain() || options.has_layers()) {
         bail!(
             "layers cannot be enforced with --spread, because the command and some of its programs run directly at \
@@ -73,11 +75,16 @@ pub fn describe(options: &ViewOptions, settings: &Settings, directory: &Path) ->
 }
 
 /// Completes a [described](describe) view: creates its files, obtains its keys, and gives it a private `/tmp`.
-pub fn prepare(mut view: View, options: &ViewOptions, settings: &Settings) -> Result<View, Failure> {
+pub fn prepare(
+    mut view: View,
+    options: &ViewOptions,
+    settings: &Settings,
+    base: &PathBase,
+) -> Result<View, Failure> {
     if let Some(audit) = &view.audit {
         std::fs::File::create(audit).map_err(about(format!("--audit {}", audit.display())))?;
     }
-    storage::prepare(&mut view, &options.storage, settings)?;
+    storage::prepare(&mut view, &options.storage, settings, base)?;
     if view.confines() {
         view.rules.push(settings.protected());
         view.rules
@@ -89,10 +96,10 @@ pub fn prepare(mut view: View, options: &ViewOptions, settings: &Settings) -> Re
         view.exclusive = Some(afield_supervisor::random().map_err(Failure::internal)?);
     }
     if let Some(id) = view.exclusive.filter(|_| has_private_tmp) {
-        let [read_only, _, allow] = paths(options, settings)?;
+        let [read_only, _, allow] = paths(options, settings, base)?;
         let own = [
-            std::env::current_dir().ok(),
-            std::env::home_dir(),
+            base.working.clone(),
+            base.home.clone(),
             Some(settings.runtime_dir.value.clone()),
         ];
         let needed = own
@@ -102,19 +109,19 @@ pub fn prepare(mut view: View, options: &ViewOptions, settings: &Settings) -> Re
             .chain(&read_only)
             .chain(view.scratch.iter().flat_map(|scratch| &scratch.roots))
             .chain(view.encrypt.iter().map(|encrypted| &encrypted.directory))
-            .map(|path| resolve(&absolute(path)).path);
+            .map(|path| resolve(&base.absolute(path)).path);
         view.private_tmp = Some(PrivateTmp::new(resolve(Path::new("/tmp")).path, id, needed));
     }
     Ok(view)
 }
 
 /// Returns a view with only the job's rules for paths.
-pub fn rules_only(options: &ViewOptions, settings: &Settings, directory: &Path) -> Result<View, Failure> {
-    let [read_only, hide, allow] = paths(options, settings)?;
+pub fn rules_only(options: &ViewOptions, settings: &Settings, base: &PathBase) -> Result<View, Failure> {
+    let [read_only, hide, allow] = paths(options, settings, base)?;
     Ok(View {
         rules: vec![
             protection(&read_only, &[]),
-            visibility(&hide, &allow, directory),
+            visibility(&hide, &allow, base.directory()),
             settings.protected(),
         ],
         ..View::default()
@@ -122,21 +129,38 @@ pub fn rules_only(options: &ViewOptions, settings: &Settings, directory: &Path) 
 }
 
 /// Returns the paths that are read-only, hidden and allowed.
-fn paths(options: &ViewOptions, settings: &Settings) -> Result<[Vec<PathBuf>; 3], Failure> {
+fn paths(options: &ViewOptions, settings: &Settings, base: &PathBase) -> Result<[Vec<PathBuf>; 3], Failure> {
     Ok([
-        merge("--read-only", &options.read_only, &settings.layers.read_only)?,
-        merge("--hide", &options.hide, &settings.layers.hide)?,
-        merge("--allow", &options.allow, &settings.layers.allow)?,
+        merge(
+            "--read-only",
+            &options.read_only,
+            &settings.layers.read_only,
+            base,
+        )?,
+        merge("--hide", &options.hide, &settings.layers.hide, base)?,
+        merge("--allow", &options.allow, &settings.layers.allow, base)?,
     ])
 }
 
 /// Merges the paths `given` to an option such as `--hide` with those from the configuration. Fails if a path
 /// in `given` does not exist, since a typo would leave the intended file unprotected.
-fn merge(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Result<Vec<PathBuf>, Failure> {
+fn merge(
+    option: &str,
+    given: &[PathBuf],
+    configured: &[ConfiguredPath],
+    base: &PathBase,
+) -> Result<Vec<PathBuf>, Failure> {
     let existing = |path: &PathBuf| {
         // A shell does not expand `--hide=~/x`.
-        let path = expand(path.clone());
-        let absolute = path.symlink_metadata().and_then(|_| std::path::absolute(&path));
+        let path = base.expand(path);
+        let absolute = base.try_absolute(&path).and_then(|absolute| {
+            match absolute.symlink_metadata() {
+                // Only the relative path leads into a working directory whose ancestor is not searchable.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => path.symlink_metadata(),
+                found => found,
+            }
+            .map(|_| absolute)
+        });
         absolute.map_err(about(format!("{option} {}", path.display())))
     };
     given

@@ -12,9 +12,8 @@ use toml::Spanned;
 
 use super::Checkout;
 use crate::config::file::{self, Invalid};
-use crate::config::node_directories::target_of;
 use crate::config::ports::{self, Conflict, Port, Publish, PublishList};
-use crate::config::{ConfigError, environment};
+use crate::config::{ConfigError, PathBase, environment};
 
 pub const NAME: &str = afield_view::project_file::NAME;
 
@@ -134,11 +133,11 @@ fn descends(path: &Path) -> bool {
 
 /// Returns the absolute path of an entry in the file of the project in `root`. It follows only a symbolic link directly in `~`, such
 /// as `~/.cache`, which is the user's. Any other may have come with a repository.
-pub fn path_of(root: &Path, entry: &Path) -> PathBuf {
+pub fn path_of(root: &Path, entry: &Path, base: &PathBase) -> PathBuf {
     let mut names = entry.iter();
     match (names.next(), names.next()) {
         (Some(home), Some(first)) if home == "~" => {
-            let mut path = target_of(&Path::new(home).join(first));
+            let mut path = base.target_of(&Path::new(home).join(first));
             path.extend(names);
             path
         }
@@ -232,13 +231,13 @@ impl ProjectFile {
 
     /// Returns the absolute path of an entry, which need not exist, if jobs use it. The approval does not cover symbolic links, which
     /// a `git pull` can add.
-    pub fn locate(&self, entry: &Path, may_be_file: bool) -> Option<PathBuf> {
-        let path = path_of(&self.root, entry);
+    pub fn locate(&self, entry: &Path, may_be_file: bool, base: &PathBase) -> Option<PathBuf> {
+        let path = path_of(&self.root, entry, base);
         let is_usable = path.metadata().map_or_else(
             |error| error.kind() == ErrorKind::NotFound,
             |file| file.is_dir() || may_be_file && file.is_file(),
         );
-        Some(target_of(&path)).filter(|target| *target == path && is_usable)
+        Some(base.target_of(&path)).filter(|target| *target == path && is_usable)
     }
 
     /// Returns the path for messages.

@@ -8,13 +8,18 @@ use std::path::{Path, PathBuf};
 use afield_text::shell_word;
 
 use super::ProjectFile;
-use super::git::{Tracked, tracked_in};
+use super::git::{GitVariables, Tracked, tracked_in};
 use crate::failure::Failure;
 
 /// Fails if one of `volumes` hides more than placeholders, or might. Returns a warning for each that hides those.
-pub fn check(file: &ProjectFile, volumes: &[PathBuf]) -> Result<Vec<String>, Failure> {
+pub fn check(
+    file: &ProjectFile,
+    volumes: &[PathBuf],
+    working: &Path,
+    variables: &GitVariables,
+) -> Result<Vec<String>, Failure> {
     let refusal = |text: String| failure!("{}: {text}", file.name());
-    let found = tracked_in(&file.root, volumes).map_err(|error| {
+    let found = tracked_in(&file.root, volumes, working, variables).map_err(|error| {
         let options: Vec<String> = volumes.iter().map(|volume| option(volume)).collect();
         refusal(format!(
             "cannot tell whether its volumes hide files that {} tracks: {error}. \

@@ -1,7 +1,7 @@
 //! Finds a repository's directories and index as git does.
 
 use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -14,6 +14,29 @@ use super::{GitError, at, malformed};
 
 pub const ACROSS_VARIABLE: &str = "GIT_DISCOVERY_ACROSS_FILESYSTEM";
 pub const CEILINGS_VARIABLE: &str = "GIT_CEILING_DIRECTORIES";
+
+/// The environment variables that direct git's search. An empty one counts as unset.
+#[derive(Debug, Clone, Default)]
+pub struct GitVariables {
+    across: Option<OsString>,
+    ceilings: Option<OsString>,
+    directory: Option<OsString>,
+    tree: Option<OsString>,
+    index: Option<OsString>,
+}
+
+impl GitVariables {
+    pub fn of_process() -> Self {
+        let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
+        Self {
+            across: variable(ACROSS_VARIABLE),
+            ceilings: variable(CEILINGS_VARIABLE),
+            directory: variable("GIT_DIR"),
+            tree: variable("GIT_WORK_TREE"),
+            index: variable("GIT_INDEX_FILE"),
+        }
+    }
+}
 
 /// One working tree of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,13 +62,14 @@ pub fn is_boundary(directory: &Path) -> bool {
 }
 
 /// Returns the directory in which git would end a successful search from `start`, which need not exist.
-pub fn top_above(start: &Path) -> Option<&Path> {
-    let is_false = |value: &str| ["", "0", "false", "no", "off"].contains(&&*value.to_ascii_lowercase());
-    let crosses = env::var(ACROSS_VARIABLE).is_ok_and(|value| !is_false(&value));
+pub fn top_above<'a>(start: &'a Path, variables: &GitVariables) -> Option<&'a Path> {
+    let is_false = |value: &str| ["0", "false", "no", "off"].contains(&&*value.to_ascii_lowercase());
+    let across = variables.across.as_deref().and_then(OsStr::to_str);
+    let crosses = across.is_some_and(|value| !is_false(value));
 
     // The entries after an empty one are taken as they are.
     let (mut ceilings, mut resolves) = (Vec::new(), true);
-    for entry in env::split_paths(&env::var_os(CEILINGS_VARIABLE).unwrap_or_default()) {
+    for entry in variables.ceilings.iter().flat_map(env::split_paths) {
         resolves &= !entry.as_os_str().is_empty();
         if entry.is_absolute() {
             ceilings.push(if resolves { resolve(&entry).path } else { entry });
@@ -71,13 +95,17 @@ impl Repository {
     }
 
     /// Returns the repository that git's variables select in `working`, if any of them is set. Hooks have such variables.
-    pub fn of_environment(working: &Path) -> Result<Option<Self>, GitError> {
-        let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
-        let [directory, tree, index] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"].map(variable);
+    pub fn selected_by(variables: &GitVariables, working: &Path) -> Result<Option<Self>, GitError> {
+        let GitVariables {
+            directory,
+            tree,
+            index,
+            ..
+        } = variables;
         let mut repository = match directory {
             Some(directory) => Self::open(&working.join(directory), working)?,
             None if tree.is_none() && index.is_none() => return Ok(None),
-            None => match top_above(working) {
+            None => match top_above(working, variables) {
                 Some(top) => Self::at(top)?,
                 None => return Ok(None),
             },

@@ -8,7 +8,7 @@ use afield_link::secure::files;
 use afield_text::printable;
 
 use crate::cli::Init;
-use crate::config::Settings;
+use crate::config::{PathBase, Settings};
 use crate::failure::{Failure, about};
 use crate::output::output;
 use crate::project::proposal::{self, Amendment};
@@ -80,7 +80,7 @@ fn show(file: &ProjectFile, project: &Project) -> Result<(), Failure> {
     // Escapes can disguise these in the text.
     let entries = project.own.iter().map(|entry| entry.get_ref());
     for entry in entries.filter(|entry| entry.starts_with("~")) {
-        let path = printable(&path_of(&file.root, entry).to_string_lossy());
+        let path = printable(&path_of(&file.root, entry, &PathBase::of_process()).to_string_lossy());
         output(&format!("`own` also applies outside the project, to {path}\n"))?;
     }
     Ok(())

@@ -17,7 +17,7 @@ use rustix::fs::FileType;
 use serde_json::json;
 
 use crate::cli::Changes;
-use crate::config::{Settings, absolute};
+use crate::config::{PathBase, Settings, absolute};
 use crate::failure::Failure;
 use crate::job::storage;
 use crate::output::{json_array, output};
@@ -26,7 +26,7 @@ use crate::output::{json_array, output};
 const PATHS_MAX: usize = 20;
 
 pub fn changes(choice: &Changes, settings: &Settings) -> Result<(), Failure> {
-    let directory = storage::store(choice.scratch_dir.as_deref(), settings);
+    let directory = storage::store(choice.scratch_dir.as_deref(), settings, &PathBase::of_process());
     let failure = |error| explain(error, &directory, choice);
     let modifies = (choice.keep || choice.discard) && !choice.dry_run;
     let was_completed = modifies && recover(&directory).map_err(failure)?;

@@ -12,7 +12,7 @@ use afield_undelivered::stale_reads::StaleReads;
 use serde_json::json;
 
 use super::cache;
-use crate::config::{Settings, absolute, node_storage};
+use crate::config::{PathBase, Settings, absolute, node_storage};
 use crate::contact;
 use crate::failure::Failure;
 use crate::job::storage;
@@ -99,7 +99,10 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
     let all = |directory: &Path| stored::measure_contents(directory, |_| true);
     let delete = |path: &Path, condition: &str| format!("delete {}{condition}", shown_path(path));
     let idle = " while no job runs";
-    let changes = stored::measure_contents(&storage::store(None, settings), Path::is_dir)?;
+    let changes = stored::measure_contents(
+        &storage::store(None, settings, &PathBase::of_process()),
+        Path::is_dir,
+    )?;
 
     let (removed, checkpoints) = (settings.store(), settings.checkpoints());
     let undelivered = afield_undelivered::store::Store::new(&removed);

@@ -23,7 +23,7 @@ use afield_view::Guard;
 use crate::cli::ViewOptions;
 use crate::cli::nodes::NodeVolumes;
 use crate::config::node_directories::target_of;
-use crate::config::{Settings, absolute};
+use crate::config::{PathBase, Settings, absolute};
 use crate::failure::Failure;
 use crate::job::view;
 use crate::output::output;
@@ -118,7 +118,7 @@ fn guard(place: &Place, settings: &Settings) -> Result<Guard, Failure> {
         return Ok(Guard::default());
     };
     let origin = Origin::of_process(Pid::current());
-    let mut view = view::rules_only(&ViewOptions::default(), settings, &origin.directory)?;
+    let mut view = view::rules_only(&ViewOptions::default(), settings, &PathBase::of_process())?;
     grant.restrict(&mut view, Some(&origin));
     Ok(Guard::new(view, |_, _| {}))
 }

@@ -3,13 +3,14 @@ use clap::Parser;
 use super::*;
 use crate::cli::{Cli, Command};
 use crate::job::facts::{Found, Whereabouts};
+use crate::project::git::GitVariables;
 use crate::project::{Approval, ProjectFile};
 
 const NODES: &str = "[node.big]\naddress = 'ssh://big'\n[node.small]\naddress = 'ssh://small'\n";
 const FILE: &str = "contain = 'project'\nvolumes = ['target']\nown = ['lib']\nhome_ports = [5432]";
 
 /// Plans `afield run WORDS true` in a project, and returns the notices and the plan or error as text. `@` is the project's
-/// directory. The words `NAME=VALUE`, `unapproved` and `down` stand for the environment and the facts.
+/// directory. The words `NAME=VALUE`, `unapproved`, `down`, `built` and `logged` stand for the environment and the facts.
 fn outline(words: &str) -> String {
     let temporary = tempfile::tempdir().unwrap();
     let root = temporary.path().canonicalize().unwrap();
@@ -17,7 +18,8 @@ fn outline(words: &str) -> String {
     std::fs::write(&config, NODES).unwrap();
 
     let words = words.replace('@', root.to_str().unwrap());
-    let is_fact = |word: &&str| word.starts_with("AFIELD_") || ["unapproved", "down"].contains(word);
+    let is_fact =
+        |word: &&str| word.starts_with("AFIELD_") || ["unapproved", "down", "built", "logged"].contains(word);
     let (facts, words): (Vec<_>, Vec<_>) = words.split_whitespace().partition(is_fact);
     let Command::Run(run) = Cli::parse_from([&["afield", "run"], &words[..], &["true"]].concat()).command
     else {
@@ -38,8 +40,13 @@ fn outline(words: &str) -> String {
     };
     let facts = Facts {
         seeks_project: true,
-        directory: root.clone(),
-        search_path: None,
+        base: PathBase {
+            working: Some(root.clone()),
+            home: Some(root.join("home")),
+        },
+        git: GitVariables::default(),
+        program: facts.contains(&"built").then(|| root.join("target/app")),
+        outputs: Vec::from_iter(facts.contains(&"logged").then(|| root.join("log"))),
         temporary: None,
         project: (!run.no_project).then(|| Found {
             file: ProjectFile {
@@ -114,6 +121,13 @@ fn arguments_settings_and_the_project_make_one_plan() {
         ("--on big --no-project --own @/config.toml", "on big, own @/config.toml"),
         ("--on home --own @/lib --node-volume @/out", "on home, volume @/out, own @/lib"),
         ("--on big --fallback down --publish 80", "--publish and --home-port need --contain: without it, a job already shares localhost with this machine"),
+        ("--on big --no-project --own config.toml --node-volume out --node-volume ~/data", "on big, volume out, volume ~/data, own @/config.toml"),
+        ("--on any --no-project --node-volume out", "…@/out…: each node has its own files, so name one node with `--on`"),
+        ("--on any --no-project --node-volume ~/data", "…@/home/data…: each node has its own files, so name one node with `--on`"),
+        ("--hide config.toml", "on embedded"),
+        ("--hide .", "the working directory @ is hidden…"),
+        ("--on big built", "@/target/app is hidden by a volume of @/afield.toml…"),
+        ("--encrypt . logged", "@/log would be plaintext in an encrypted directory…"),
         ("--jobs 4", "--jobs sets the CPU count of a spread job…"),
         ("--audit @/log --scratch=@", "on embedded"),
         ("--checkpoint-every 1m --private-tmp", CONFINED_CHECKPOINT),

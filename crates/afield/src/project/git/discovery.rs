@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use afield_link::resources::NodeResources;
 use afield_linux::proc::mountinfo;
 
-use super::repository::{ACROSS_VARIABLE, CEILINGS_VARIABLE, is_boundary, is_top, top_above};
+use super::repository::{ACROSS_VARIABLE, CEILINGS_VARIABLE, GitVariables, is_boundary, is_top, top_above};
 use crate::failure::error_text;
 use crate::sys::process::set_variable;
 
@@ -30,8 +30,10 @@ pub fn cross_mount_points(resources: &NodeResources) {
     if env::var_os(ACROSS_VARIABLE).is_some() {
         return;
     }
-    let directories = resources.directories.iter();
-    let tops: Vec<&Path> = directories.filter_map(|it| top_above(it.target())).collect();
+    let (directories, variables) = (resources.directories.iter(), GitVariables::of_process());
+    let tops: Vec<&Path> = directories
+        .filter_map(|it| top_above(it.target(), &variables))
+        .collect();
     if tops.is_empty() {
         return;
     }

@@ -6,6 +6,7 @@ mod discovery;
 mod jujutsu;
 mod tracked;
 
+pub use afield_git::repository::GitVariables;
 use afield_git::{GitError, at, index, malformed, repository};
 pub use discovery::cross_mount_points;
 pub use tracked::{Tracked, tracked_in};

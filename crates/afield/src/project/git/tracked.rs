@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::repository::{Repository, is_top, top_above};
+use super::repository::{GitVariables, Repository, is_top, top_above};
 use super::{GitError, at, index, jujutsu, malformed};
 
 /// The names of files that only make git keep a directory.
@@ -37,9 +37,11 @@ pub enum Tracked {
 pub fn tracked_in<'a>(
     project: &'a Path,
     directories: &'a [PathBuf],
+    working: &Path,
+    variables: &GitVariables,
 ) -> Result<Vec<Option<Tracked>>, GitError> {
     let mut found = vec![None; directories.len()];
-    for repository in repositories(project, directories)? {
+    for repository in repositories(project, directories, working, variables)? {
         search(&repository, directories, &mut found)?;
     }
 
@@ -73,14 +75,20 @@ fn tops<'a>(
     tops
 }
 
-fn repositories(project: &Path, directories: &[PathBuf]) -> Result<Vec<Repository>, GitError> {
-    let mut repositories = tops(project, directories, ".git", is_top, top_above)
-        .into_iter()
-        .map(Repository::at)
-        .collect::<Result<Vec<_>, _>>()?;
+fn repositories(
+    project: &Path,
+    directories: &[PathBuf],
+    working: &Path,
+    variables: &GitVariables,
+) -> Result<Vec<Repository>, GitError> {
+    let mut repositories = tops(project, directories, ".git", is_top, |start| {
+        top_above(start, variables)
+    })
+    .into_iter()
+    .map(Repository::at)
+    .collect::<Result<Vec<_>, _>>()?;
     if !directories.is_empty() {
-        let working = std::env::current_dir().map_err(at(Path::new(".")))?;
-        let selected = Repository::of_environment(&working)?;
+        let selected = Repository::selected_by(variables, working)?;
         repositories.extend(selected.filter(|selected| !repositories.contains(selected)));
     }
     Ok(repositories)

@@ -23,6 +23,7 @@ use afield_text::shown_path;
 use toml::Spanned;
 
 use super::{NAME, Project, path_of};
+use crate::config::PathBase;
 use crate::config::node_directories::target_of;
 use crate::failure::Failure;
 
@@ -124,8 +125,9 @@ struct Proposal {
 
 impl Proposal {
     fn new(root: &Path, present: &Project) -> Self {
+        let base = PathBase::of_process();
         let locate = |entries: &[Spanned<PathBuf>]| {
-            Vec::from_iter(entries.iter().map(|entry| path_of(root, entry.get_ref())))
+            Vec::from_iter(entries.iter().map(|entry| path_of(root, entry.get_ref(), &base)))
         };
         let (volumes, omissions) = volumes::select(root, outputs::find(root), &locate(&present.volumes));
         let copy = editor_outputs::propose(&volumes);
@@ -134,7 +136,7 @@ impl Proposal {
         let owned = locate(&present.own);
         let mut own = vec![(".".to_owned(), "the whole checkout")];
         own.extend(lock_files::of_project(root));
-        own.retain(|(entry, _)| !owned.contains(&path_of(root, entry.as_ref())));
+        own.retain(|(entry, _)| !owned.contains(&path_of(root, entry.as_ref(), &base)));
 
         Self {
             volumes: List::new("volumes", VOLUMES, &volumes),

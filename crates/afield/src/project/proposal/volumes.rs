@@ -10,10 +10,11 @@ use afield_text::printable;
 
 use super::outputs::Output;
 use super::{build_trees, has_any, makefile};
+use crate::config::PathBase;
 use crate::config::node_directories::target_of;
 use crate::failure::error_text;
 use crate::project::file::CACHES;
-use crate::project::git::tracked_in;
+use crate::project::git::{GitVariables, tracked_in};
 use crate::project::{path_of, tracked};
 
 /// The most volumes. A job's options need room for further ones.
@@ -37,6 +38,7 @@ pub(super) fn select(
         }
     };
 
+    let base = PathBase::of_process();
     for output in candidates {
         let Some(entry) = entry_for(root, &output.path) else {
             let why = format!("it is neither below the project nor below {CACHES}");
@@ -44,7 +46,7 @@ pub(super) fn select(
             continue;
         };
 
-        let path = path_of(root, entry.as_ref());
+        let path = path_of(root, entry.as_ref(), &base);
         let mut taken = present.iter().chain(named.iter().map(|(_, other)| &other.path));
         if taken.any(|other| overlap(other, &path)) {
             continue;
@@ -60,7 +62,7 @@ pub(super) fn select(
     }
 
     let paths = Vec::from_iter(named.iter().map(|(_, output)| output.path.clone()));
-    let found = tracked_in(root, &paths);
+    let found = tracked_in(root, &paths, base.directory(), &GitVariables::of_process());
     let mut chosen = Vec::new();
     for (position, ((entry, output), path)) in named.into_iter().zip(&paths).enumerate() {
         let why = match found.as_ref().map(|found| &found[position]) {
