@@ -30,7 +30,7 @@ fn tcp() {
     editor.arguments.extend(words.map(Into::into));
     editor.environment.push(("TERM".into(), "xterm".into()));
     for job in [&mut build, &mut pipeline, &mut editor] {
-        job.timeout = Duration::from_secs(600);
+        job.timeout = Duration::from_mins(10);
     }
     let (build, pipeline) = (arena.start(&build), arena.start(&pipeline));
     let editor = arena.open_terminal(&editor, &arena.work(), (24, 80));

@@ -108,7 +108,7 @@ const RECORD_BYTES: u64 = 4096;
 
 /// Starts a process at home that waits for a lock.
 fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
-    let mut job = Job::new(Duration::from_secs(60));
+    let mut job = Job::new(Duration::from_mins(1));
     job.arguments = ["python3", "-c", WAIT]
         .iter()
         .chain(&arguments)

@@ -23,7 +23,7 @@ fn restricted(mut arena: Arena, arguments: &[&str]) {
         script!("recovering/restricted.sh"),
         "bash",
     ];
-    let mut job = Job::new(Duration::from_secs(120));
+    let mut job = Job::new(Duration::from_mins(2));
     job.arguments = words.iter().chain(arguments).map(Into::into).collect();
     arena.run(&job).expect_exit(0);
     arena.expect_clean();

@@ -139,7 +139,7 @@ fn intact(mode: Mode) {
     let mut arena = start(mode, 5 << 20);
     arena.prepare("head -c 3M /dev/urandom >data");
 
-    let mut job = afield_e2e::Job::new(Duration::from_secs(60));
+    let mut job = afield_e2e::Job::new(Duration::from_mins(1));
     job.arguments = ["python3", "-c", TRANSFERS].map(Into::into).to_vec();
     job.arguments.extend(arena.prefix());
     arena.run(&job).expect_exit(0);

@@ -20,7 +20,7 @@ use super::readers::Readers;
 use crate::FuseServer;
 
 /// How long an open is remembered, not counting outages. An invalidation can wait behind file data on a fading link.
-const RETAINED_TIME: Duration = Duration::from_secs(60);
+const RETAINED_TIME: Duration = Duration::from_mins(1);
 
 /// The delay of an invalidation, besides that of a sound link, from which the link counts as stalled.
 const STALL_MIN: Timer = Timer::new("stalls", Duration::from_millis(50), Duration::ZERO);

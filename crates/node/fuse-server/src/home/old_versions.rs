@@ -31,7 +31,7 @@ use crate::FuseServer;
 const SHORT_TIME: Duration = Duration::from_secs(10);
 
 /// How long a file stays suspect after a process has read it again.
-const REREAD_TIME: Duration = Duration::from_secs(60);
+const REREAD_TIME: Duration = Duration::from_mins(1);
 
 /// How long after its replacement a file may still be opened by a guest that has just looked it up.
 const OPENING_TIME: Duration = Duration::from_secs(1);

@@ -49,7 +49,7 @@ const RESERVED_SHARE: u64 = 20;
 
 /// Maximum time to wait for home to confirm storing a temporary file from the node. The wait starts once all
 /// of the file's data is queued for sending.
-const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
+const SPILL_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[derive(Debug)]
 struct Retained {

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::outage::{kill_and_wait, thread_states};
 
-const BOUND: Duration = Duration::from_secs(120);
+const BOUND: Duration = Duration::from_mins(2);
 
 /// Shell functions for the program under test. `pause` waits until the test has injected its fault. It keeps
 /// its file open, because a finished file would rule out a rerun.

@@ -49,7 +49,7 @@ const SIGNALS_MAX: usize = 64;
 const SLEEP_MIN: Duration = Duration::from_secs(8);
 
 /// The time that home gets after a sleep to join a network, before its nodes count as lost.
-const WAKING_TIME: Duration = Duration::from_secs(120);
+const WAKING_TIME: Duration = Duration::from_mins(2);
 
 /// The output of a reconnection's login, if it has a link for the user to visit.
 pub(crate) type LoginPrompt = Mutex<Vec<String>, rank::LoginPrompt>;
