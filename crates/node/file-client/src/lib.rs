@@ -14,7 +14,8 @@
 //! |---|---|
 //! | [`request`] | FUSE requests and replies |
 //! | `attribute_changes`, `free_space`, `lock_leases`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
-//! | `caches` | what home has said about names and inodes, and what guests have changed since |
+//! | `inodes` | one record for each inode |
+//! | `caches` | those records and the other caches, and what makes them stale |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
 //! | `clock`, `dates` | the time at home, and the times of changes to held files |
 //! | `gate` | the frames that wait for an invalidation |
@@ -31,6 +32,7 @@ pub mod contents;
 mod dates;
 mod free_space;
 mod gate;
+mod inodes;
 mod lock_leases;
 mod locks;
 mod own_sizes;

@@ -9,9 +9,8 @@
 
 use afield_abi::fuse::{EntryReply, ROOT_INODE};
 use afield_fuse_device::tables::HashMap;
-use afield_link::invalidation::Change;
 
-use super::touched::Modifications;
+use crate::inodes::Cause;
 
 /// The cached entries by directory. A directory other than the root is present if it is such an entry itself,
 /// and every user may search it.
@@ -40,7 +39,7 @@ impl FixedEntries {
         if kind == libc::S_IFDIR && entry.attributes.mode & 0o111 == 0o111 {
             self.0.entry(entry.inode).or_default();
         } else {
-            self.forget(entry.inode);
+            self.0.remove(&entry.inode);
         }
         true
     }
@@ -49,37 +48,18 @@ impl FixedEntries {
         self.0.get(&directory)?.get(name).copied()
     }
 
-    /// Drops the entries that a change at home makes stale.
-    pub fn changed(&mut self, change: &Change<'_>) {
-        match *change {
-            Change::Everything => self.0.values_mut().for_each(HashMap::clear),
-            Change::Name { directory, name } => self.remove(directory, name),
-            Change::Attributes { inode } | Change::Contents { inode } => self.clear(inode),
-        }
-    }
-
-    /// Drops the entries that a guest's request may make stale.
-    pub fn touch(&mut self, touched: &Modifications) {
-        for (directory, name) in touched.names() {
-            self.remove(*directory, name);
-        }
-        touched.targets().for_each(|inode| self.clear(inode));
-    }
-
-    /// Stops caching the entries of `directory`.
-    pub fn forget(&mut self, directory: u64) {
-        self.0.remove(&directory);
-    }
-
-    fn remove(&mut self, directory: u64, name: &[u8]) {
-        if let Some(entries) = self.0.get_mut(&directory) {
-            entries.remove(name);
-        }
-    }
-
-    fn clear(&mut self, directory: u64) {
-        if let Some(entries) = self.0.get_mut(&directory) {
-            entries.clear();
+    /// Drops the entries of the directory `inode` that `cause` makes stale.
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub fn changed(&mut self, inode: u64, cause: Cause<'_>) {
+        use Cause::*;
+        match cause {
+            Entry(name) | ForeignEntry(name) => _ = self.0.get_mut(&inode).map(|it| it.remove(name)),
+            Linked | Unlinked | Written(_) | Modified | SetAttributes | SetXattr | Foreign => {
+                self.0.get_mut(&inode).into_iter().for_each(HashMap::clear);
+            }
+            Everything => self.0.values_mut().for_each(HashMap::clear),
+            Forgotten => _ = self.0.remove(&inode),
+            Unknown | Failed => {}
         }
     }
 }
@@ -108,7 +88,7 @@ mod tests {
         assert!(!learn(fixed, (6, "tracing"), 7, 0o755, true));
 
         assert_eq!(fixed.get(4, b"debug").map(|entry| entry.inode), Some(6));
-        fixed.changed(&Change::Everything);
+        fixed.changed(0, Cause::Everything);
         assert!(fixed.get(4, b"debug").is_none());
         assert!(learn(fixed, (4, "debug"), 6, 0o700, true));
     }

@@ -3,13 +3,15 @@
 //! Home sends a node no invalidation for that node's own changes. A logical clock therefore detects the replies that a
 //! guest's concurrent change has made stale.
 //!
+//! [`Caches::invalidate`] passes each [`Cause`] to the inode's [record](crate::inodes) and to the caches below.
+//!
 //! | module | contents |
 //! |---|---|
 //! | [`opens`] | open files |
 //! | [`query_cache`] | access checks and absent extended attributes |
 //! | [`mount_paths`] | the paths to the node's own directories |
 //! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
-//! | [`attributes`], [`births`] | attributes and birth times |
+//! | [`births`] | birth times |
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
@@ -18,7 +20,6 @@
 //! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
 
-pub mod attributes;
 pub mod births;
 pub mod contests;
 pub mod effects;
@@ -48,18 +49,18 @@ use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
 use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
 
-use self::attributes::AttributeCache;
 use self::births::BirthTimes;
 use self::effects::note_entry;
 use self::fixed_entries::FixedEntries;
 use self::holdings::Holdings;
 use self::listing::Listing;
-use self::opens::{HandleToClose, OpenFileCache};
+use self::opens::OpenFileCache;
 use self::prefetch::{HomeResource, PrefetchCache};
 use self::query_cache::{InodeQuery, QueryCache};
 use self::touched::{DataChange, Modifications};
 use self::written::WrittenData;
 use crate::attribute_changes::AcceptedOwners;
+use crate::inodes::{Cause, InodeEvent, Inodes, Validity};
 
 /// Maximum total size of cached symbolic link targets.
 const LINKS_BYTES_MAX: Limit = Limit::new(8 << 20, 4);
@@ -118,7 +119,7 @@ pub struct Caches {
     pub generated: HashSet<u64>,
     pub answers: QueryCache,
     pub prefetched: PrefetchCache,
-    pub attributes: AttributeCache,
+    pub inodes: Inodes,
     pub written: WrittenData,
     pub births: BirthTimes,
     pub holdings: Holdings,
@@ -156,24 +157,21 @@ impl Caches {
             return Vec::new();
         }
         self.changes += 1;
-        for inode in touched.inodes() {
+        let mut unused = Vec::new();
+        for (inode, cause) in touched.causes() {
             self.changed.note(inode, self.changes);
-            match touched.data_change(inode) {
+            match touched.data {
                 DataChange::None => {}
                 DataChange::Size(size) => self.written.resize(inode, size),
                 DataChange::Unknown => self.written.forget(inode),
             }
-        }
-        if !touched.is_link() {
-            touched.targets().for_each(|inode| self.sources.forget(inode));
+            unused.extend(self.invalidate(inode, cause));
         }
         if touched.is_all() {
-            self.sources.forget_all();
-            self.written.forget_all();
             self.changed.note_all(self.changes);
+            unused.extend(self.invalidate(0, Cause::Unknown));
         }
-        self.fixed_entries.touch(touched);
-        touched.invalidate(&mut self.prefetched, &mut self.attributes)
+        unused
     }
 
     /// Records that another frame from home is about to be handled.
@@ -198,7 +196,7 @@ impl Caches {
     pub fn read(&mut self, inode: u64) {
         self.changes += 1;
         self.read.note(inode, self.changes);
-        self.attributes.read(inode);
+        self.inodes.apply(inode, InodeEvent::Read);
     }
 
     /// Returns whether a guest's read may have made the access time in `attributes` stale. `changes` is the
@@ -227,10 +225,11 @@ impl Caches {
         if lasting && self.shown.has(inode) {
             self.shown.review(inode, &births::basic_status(attributes));
         }
-        match lasting && self.is_read(inode, attributes, changes) {
-            true => self.attributes.set(inode, attributes, now),
-            false => self.attributes.learn(inode, attributes, lasting, now),
-        }
+        let event = match lasting {
+            true => InodeEvent::Replied(attributes, self.is_read(inode, attributes, changes), now),
+            false => InodeEvent::Outdated,
+        };
+        self.inodes.apply(inode, event);
     }
 
     /// Caches the file attributes that home attached to a FUSE reply. They stay valid until home invalidates
@@ -258,17 +257,10 @@ impl Caches {
     pub fn identify(&mut self, after: &PostOpAttributes) {
         let (inode, number) = (after.inode, after.attributes.inode);
         self.holdings.edit(inode, |attributes| attributes.inode = number);
-        self.attributes.identify(inode, number);
+        self.inodes.apply(inode, InodeEvent::Identified(number));
         if self.kernel_cache.is_known(inode) {
             self.births.learn_after(after);
         }
-    }
-
-    /// Returns the number of an inode, which may be a placeholder, and its type.
-    pub fn identity(&self, inode: u64, now: Instant) -> Option<(u64, u32)> {
-        let held = || Some(self.holdings.recent(inode, now)?.attributes);
-        let attributes = self.attributes.for_page_cache(inode, now).or_else(held)?;
-        Some((attributes.inode, attributes.mode & libc::S_IFMT))
     }
 
     /// Returns the range that a `READ` of `inode` returns, if guests have written all of it.
@@ -277,8 +269,8 @@ impl Caches {
             .offset
             .checked_add(u64::from(read.size).min(TRANSFER_BYTES_MAX as u64))?;
         let size = self
-            .attributes
-            .for_page_cache(inode, now)
+            .inodes
+            .attributes(inode, Validity::Size, now)
             .map(|attributes| attributes.size);
         self.written.known_part(inode, read.offset..end, size)
     }
@@ -348,64 +340,71 @@ impl Caches {
         }
     }
 
-    /// Drops what another process's `change` makes stale, except prefetched replies. Returns the handles to close.
-    pub fn invalidate(&mut self, change: Change<'_>) -> Vec<HandleToClose> {
+    /// Drops what another process's `change` makes stale. Returns what home must release.
+    pub fn report(&mut self, change: Change<'_>) -> Vec<HomeResource> {
         self.holdings.changed(&change, &self.kernel_cache);
-        self.fixed_entries.changed(&change);
-        let inode = match change {
-            Change::Everything => None,
-            Change::Name { directory: inode, .. }
-            | Change::Attributes { inode }
-            | Change::Contents { inode } => Some(inode),
+        let (inode, cause) = match change {
+            Change::Everything => (None, Cause::Everything),
+            Change::Name { directory, name } => (Some(directory), Cause::ForeignEntry(name)),
+            Change::Attributes { inode } | Change::Contents { inode } => (Some(inode), Cause::Foreign),
         };
         self.changes += 1;
         self.reported[1].push((inode, self.changes));
+        self.invalidate(inode.unwrap_or(0), cause)
+    }
 
-        match change {
-            Change::Everything => {
-                self.answers.forget_all();
+    /// Drops what `cause` makes stale in each cache. Returns what home must release. `inode` means nothing with
+    /// [`Cause::Unknown`] and [`Cause::Everything`].
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub fn invalidate(&mut self, inode: u64, cause: Cause<'_>) -> Vec<HomeResource> {
+        use Cause::*;
+        match cause {
+            Unknown | Everything => {
+                self.inodes.apply_to_all(&InodeEvent::Invalidated(cause));
                 self.sources.forget_all();
-                self.attributes.forget_all();
                 self.written.forget_all();
-                self.links.clear();
-                self.links_bytes = 0;
-                self.opens.invalidate_all()
             }
-            Change::Name { directory, .. } => {
-                self.attributes.forget(directory);
-                self.opens.invalidate(directory)
-            }
-            Change::Attributes { inode } | Change::Contents { inode } => {
-                self.shown.note_foreign_change(inode);
-                self.drop_inode(inode)
+            Entry(_) | ForeignEntry(_) | Linked => {}
+            Unlinked | Written(_) | Modified | SetAttributes | SetXattr => self.sources.forget(inode),
+            Failed => self.written.forget(inode),
+            Foreign | Forgotten => {
+                self.sources.forget(inode);
+                self.written.forget(inode);
             }
         }
-    }
+        if cause == Everything {
+            self.answers.forget_all();
+            self.links.clear();
+            self.links_bytes = 0;
+        }
+        if cause == Foreign {
+            self.shown.note_foreign_change(inode);
+        }
+        if matches!(cause, Foreign | Forgotten) {
+            self.forget_link(inode);
+            self.answers.forget(inode);
+        }
+        if cause == Forgotten {
+            self.births.forget(inode);
+            self.shown.forget(inode);
+            self.own_listings.forget(inode);
+            self.generated.remove(&inode);
+            self.holdings.remove(inode);
+        }
+        self.inodes.apply(inode, InodeEvent::Invalidated(cause));
+        self.fixed_entries.changed(inode, cause);
 
-    /// Drops everything about an inode that the kernel has forgotten. Returns the handles to close.
-    pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
-        self.prefetched.forgotten(inode);
-        self.births.forget(inode);
-        self.shown.forget(inode);
-        self.own_listings.forget(inode);
-        self.generated.remove(&inode);
-        self.holdings.remove(inode);
-        self.fixed_entries.forget(inode);
-        self.drop_inode(inode)
-    }
-
-    fn drop_inode(&mut self, inode: u64) -> Vec<HandleToClose> {
-        self.forget_link(inode);
-        self.answers.forget(inode);
-        self.sources.forget(inode);
-        self.forget_data(inode);
-        self.opens.invalidate(inode)
-    }
-
-    /// Drops a file's attributes, and the data that guests have written to it.
-    pub fn forget_data(&mut self, inode: u64) {
-        self.attributes.forget(inode);
-        self.written.forget(inode);
+        // A cached handle shows guests' own changes. The client drops it only if an `open` may fail afterwards.
+        let handles = match cause {
+            Everything => self.opens.invalidate_all(),
+            ForeignEntry(_) | Foreign | Forgotten => self.opens.invalidate(inode),
+            Entry(_) | Linked | Unlinked | Written(_) | Modified => Vec::new(),
+            SetAttributes | SetXattr | Unknown | Failed => Vec::new(),
+        };
+        let handles = handles
+            .into_iter()
+            .map(|(handle, key)| HomeResource::Open(handle, key));
+        handles.chain(self.prefetched.changed(inode, cause)).collect()
     }
 
     /// Call for each reply from home. `passing` is true if it has overtaken an invalidation.

@@ -64,11 +64,12 @@ pub struct OpenKey {
 }
 
 impl OpenKey {
-    fn for_reading(inode: u64) -> Self {
+    /// Returns the key of an open for reading alone.
+    pub fn plain(inode: u64, directory: bool) -> Self {
         Self {
             inode,
             flags: 0,
-            directory: false,
+            directory,
         }
     }
 }
@@ -301,7 +302,7 @@ impl OpenFileCache {
         // The only user takes over the home handle.
         let home = local.home;
         local.own = true;
-        if !held.ended && held.way == OpenKey::for_reading(held.way.inode) {
+        if !held.ended && held.way == OpenKey::plain(held.way.inode, false) {
             self.lent.insert(held.way.inode, home);
         }
         self.end(home);
@@ -316,7 +317,7 @@ impl OpenFileCache {
 
     /// Caches a lent handle again if home has found that it `is_reusable`. Returns it if home must close it instead.
     pub fn take_back(&mut self, inode: u64, home: u64, is_reusable: bool) -> Option<HandleToClose> {
-        let way = OpenKey::for_reading(inode);
+        let way = OpenKey::plain(inode, false);
         match self.is_lent(inode, home) && self.lent.remove(&inode).is_some() && is_reusable {
             true => self.hold_unused(way, home),
             false => Some((home, way)),

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use afield_abi::fuse::{Attributes, AttributesReply, OPEN_FOR_EXECUTION, Opcode, OpenReply, open_reply_flag};
 use afield_fuse_device::tables::{HashMap, HashSet};
 use afield_link::control::OPENED_REPORTED_MAX;
-use afield_link::invalidation::Change;
 use afield_link::prefetch;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_link::shortcuts::Shortcut;
@@ -19,6 +18,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::listing::Listing;
 use super::opens::OpenKey;
 use super::{births, query_cache};
+use crate::inodes::Cause;
 use crate::request::Request;
 
 /// Maximum number of prefetched replies.
@@ -139,7 +139,7 @@ impl PrefetchKey {
     }
 }
 
-/// A resource at home that a prefetched reply holds, and that must be released if the reply goes unused.
+/// A resource at home that a cache entry holds, and that must be released if the entry goes unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeResource {
     /// The prefetched reply holds neither an inode reference nor an open file at home.
@@ -148,15 +148,8 @@ pub enum HomeResource {
     Inode(u64),
     /// Such a reference after the kernel has taken it over. Nothing is left to release.
     Taken(u64),
-    /// A file or directory that home holds open for a prefetched reply.
-    Open {
-        /// The FUSE file handle that home allocated when it opened the file in advance.
-        handle: u64,
-        /// The inode of the file or directory that home has opened in advance.
-        inode: u64,
-        /// True if home has opened a directory (`OPENDIR`) rather than a file.
-        directory: bool,
-    },
+    /// A file or directory that home holds open, with its handle there.
+    Open(u64, OpenKey),
 }
 
 impl HomeResource {
@@ -203,7 +196,7 @@ struct CacheEntry {
 
 impl CacheEntry {
     fn is_single_use(&self) -> bool {
-        let (HomeResource::Open { .. }, Payload::Answer(Ok(body))) = (self.resource, &self.payload) else {
+        let (HomeResource::Open(..), Payload::Answer(Ok(body))) = (self.resource, &self.payload) else {
             return false;
         };
         OpenReply::read_from_prefix(body)
@@ -448,7 +441,7 @@ impl PrefetchCache {
 
         let held = self.remove(number)?;
         self.used = Some(held.source);
-        if let HomeResource::Open { inode, .. } = held.resource {
+        if let HomeResource::Open(_, OpenKey { inode, .. }) = held.resource {
             self.note_use(inode);
         }
         match held.payload {
@@ -548,11 +541,7 @@ impl PrefetchCache {
         numbers
             .iter()
             .find_map(|number| match self.held.get(number)?.resource {
-                HomeResource::Open {
-                    handle,
-                    directory: false,
-                    ..
-                } => Some(handle),
+                HomeResource::Open(handle, key) if !key.directory => Some(handle),
                 _ => None,
             })
     }
@@ -646,13 +635,20 @@ impl PrefetchCache {
         held.into_values().flat_map(CacheEntry::into_resources).collect()
     }
 
-    /// Drops the prefetched replies that a change at home invalidates. Returns the inode references and file
-    /// handles that they held, to be released at home.
-    pub fn changed(&mut self, change: &Change<'_>) -> Vec<HomeResource> {
-        match change {
-            Change::Everything => self.invalidate_all(),
-            Change::Name { directory, name } => self.invalidate_name(*directory, name),
-            Change::Attributes { inode } | Change::Contents { inode } => self.invalidate(*inode),
+    /// Drops the replies that `cause` makes stale. Returns what home must release.
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub fn changed(&mut self, inode: u64, cause: Cause<'_>) -> Vec<HomeResource> {
+        use Cause::*;
+        match cause {
+            Entry(name) | ForeignEntry(name) => self.invalidate_name(inode, name),
+            Linked | Unlinked | Foreign => self.invalidate(inode),
+            Written(_) | Modified | SetAttributes | SetXattr => self.mark_modified(inode),
+            Unknown | Everything => self.invalidate_all(),
+            Failed => Vec::new(),
+            Forgotten => {
+                self.forgotten(inode);
+                Vec::new()
+            }
         }
     }
 

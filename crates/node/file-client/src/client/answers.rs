@@ -68,10 +68,7 @@ impl Client {
         if !is_held(parent) && !is_held(caches.holdings.recent(entry.inode, now)) {
             return None;
         }
-        entry.attributes = caches
-            .attributes
-            .for_page_cache(entry.inode, now)
-            .filter(|it| !is_directory(it))?;
+        entry.attributes = self.known(entry.inode).filter(|it| !is_directory(it))?;
         if entry.attributes.inode & ASSIGNED != 0 {
             match exchange.context.call {
                 None => return Some(Step::Ask(Question::Call)),
@@ -98,10 +95,8 @@ impl Client {
             self.holder(exchange)?;
         }
 
-        let (caches, now) = (&mut self.caches, self.now);
-        let inode = caches.kernel_cache.cached_entry(directory, name)?;
-        let cached = caches.attributes.for_page_cache(inode, now);
-        let attributes = cached.or_else(|| Some(caches.holdings.recent(inode, now)?.attributes))?;
+        let inode = self.caches.kernel_cache.cached_entry(directory, name)?;
+        let attributes = self.known_or_held(inode)?;
         if !is_directory(&attributes) || self.is_anchored(directory, name) {
             return None;
         }
@@ -164,11 +159,11 @@ impl Client {
 
     pub(super) fn get_attributes(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let record: GetAttributesRequest = exchange.request.record().ok()?;
-        let (cache, inode) = (&self.caches.attributes, exchange.inode());
-        let (valid, attributes) = match cache.get(inode, self.now) {
+        let inode = exchange.inode();
+        let (valid, attributes) = match self.current(inode) {
             Some(attributes) => (FOREVER_SECONDS, attributes),
             // The kernel passes a file handle only when it validates its pages or needs the file size.
-            None if record.flags & GET_HANDLE != 0 => (0, cache.for_page_cache(inode, self.now)?),
+            None if record.flags & GET_HANDLE != 0 => (0, self.known(inode)?),
             None => return None,
         };
         match proc_sizes::applies(&attributes) {
@@ -179,7 +174,7 @@ impl Client {
     }
 
     pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let attributes = self.caches.attributes.get(exchange.inode(), self.now);
+        let attributes = self.current(exchange.inode());
         let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
         let mut reply = self.caches.births.reply(exchange.inode(), &attributes)?;
         if proc_sizes::applies(&attributes) {
@@ -200,7 +195,7 @@ impl Client {
     }
 
     pub(super) fn skip_idle_truncation(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let attributes = self.caches.attributes.get(exchange.inode(), self.now)?;
+        let attributes = self.current(exchange.inode())?;
         let is_idle = is_idle_truncation(&attributes, &exchange.request.record().ok()?);
         is_idle.then(|| answer_attributes(exchange, attributes, FOREVER_SECONDS))?
     }

@@ -19,7 +19,7 @@ impl Client {
             self.owners.hide_in(attributes);
         }
 
-        let (mut invalidations, mut handles, mut resources) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut invalidations, mut resources) = (Vec::new(), Vec::new());
         for change in news.changes {
             match (change, &mut self.contents) {
                 (Change::Everything, Some(contents)) => contents.all_changed(),
@@ -34,11 +34,9 @@ impl Client {
             }
             self.table.note_change(change);
             self.note_change_for_leases(change);
-            resources.extend(self.caches.prefetched.changed(&change));
-            handles.extend(self.caches.invalidate(change));
+            resources.extend(self.caches.report(change));
             self.caches.kernel_cache.changed(change, &mut invalidations);
         }
-        self.close(handles);
         self.release(resources);
 
         let revalidations = self.caches.kernel_cache.revalidations(current);

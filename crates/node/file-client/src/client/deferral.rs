@@ -60,6 +60,7 @@ use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
 use crate::caches::{CAPABILITIES, Caches};
 use crate::dates::Date;
+use crate::inodes::{Cause, Validity};
 use crate::request::{Request, encode};
 use crate::spares::Order;
 use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
@@ -129,7 +130,7 @@ impl Deferral<'_, '_> {
     }
 
     fn known(&self, inode: u64) -> Option<Attributes> {
-        self.client.caches.attributes.for_page_cache(inode, self.now)
+        self.client.known(inode)
     }
 
     /// Returns the record of `directory`, if home will accept `name` in it.
@@ -179,12 +180,12 @@ impl Deferral<'_, '_> {
     /// Records the inode that the request has created as `name`.
     fn enter(&mut self, name: &[u8], attributes: Attributes) -> EntryReply {
         let (directory, inode) = (self.header.inode, assigned_id(&self.header));
+        self.client.assume(inode, &attributes, Validity::Size);
         let caches = &mut self.client.caches;
         caches.holdings.set_name(directory, name, true);
         caches
             .holdings
             .insert_new((directory, inode), self.holder, attributes);
-        caches.attributes.set(inode, &attributes, self.now);
 
         let mut entry = EntryReply {
             inode,
@@ -247,14 +248,18 @@ impl Deferral<'_, '_> {
             }
         });
         let mut entry = self.enter(name, attributes);
-        let caches = &mut self.client.caches;
         match spare {
             Some(spare) => {
-                caches.attributes.set_provisional(inode, &attributes, self.now);
-                caches.births.learn_after(&PostOpAttributes { inode, ..spare });
+                self.client.assume(inode, &attributes, Validity::Provisional);
+                self.client
+                    .caches
+                    .births
+                    .learn_after(&PostOpAttributes { inode, ..spare });
             }
             None => entry.entry_valid = 0,
         }
+
+        let caches = &mut self.client.caches;
 
         let (query, generation) = (InodeQuery::Extended(CAPABILITIES.into()), caches.answers.now());
         caches.answers.learn(inode, query, Errno::ENODATA, generation);
@@ -292,13 +297,10 @@ impl Deferral<'_, '_> {
         self.commit(None)?;
         if let Some(attributes) = &mut known {
             attributes.size = if truncates { 0 } else { attributes.size };
-            self.client.caches.attributes.set(inode, attributes, self.now);
+            self.client.assume(inode, attributes, Validity::Size);
         }
         if let (false, [(_, unchanged)]) = (truncates, &self.bases[..]) {
-            self.client
-                .caches
-                .attributes
-                .set_predicted(inode, unchanged, self.now);
+            self.client.assume(inode, unchanged, Validity::Predicted);
         }
         Some(self.open_reply(inode, flags, truncates).as_bytes().to_vec())
     }
@@ -357,7 +359,7 @@ impl Deferral<'_, '_> {
             ..
         } = &*self.client;
         let changes = |touched: &Modifications| {
-            touched.is_all() || !touched.is_link() && touched.targets().any(|it| it == inode)
+            touched.is_all() || touched.causes().any(|it| it.0 == inode && it.1 != Cause::Linked)
         };
         caches.sources.mount(inode) == Some(mount)
             && !write_behind.is_open(inode)
@@ -386,10 +388,10 @@ impl Deferral<'_, '_> {
             self.client.count(Shortcut::LinkSources);
             self.client.caches.sources.note_use(self.now);
         }
-        let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
         attributes.links += 1;
         attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
-        caches.attributes.set(inode, &attributes, self.now);
+        self.client.assume(inode, &attributes, Validity::Size);
+        let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
         caches.holdings.set_name(directory, name, true);
         let is_cached = caches.kernel_cache.linked((directory, name), inode, connection);
         let entry = EntryReply {
@@ -434,15 +436,12 @@ impl Deferral<'_, '_> {
     /// Records that `inode`, which had the attributes `before`, has lost a link.
     fn unlinked(&mut self, inode: u64, before: Option<Attributes>) {
         self.client.drop_handles(inode);
-        let caches = &mut self.client.caches;
         match before.filter(|it| it.links > 1 && it.mode & libc::S_IFMT != libc::S_IFDIR) {
-            Some(before) => {
-                let links = before.links - 1;
-                caches
-                    .attributes
-                    .set(inode, &Attributes { links, ..before }, self.now);
+            Some(mut attributes) => {
+                attributes.links -= 1;
+                self.client.assume(inode, &attributes, Validity::Size);
             }
-            None => caches.holdings.remove(inode),
+            None => self.client.caches.holdings.remove(inode),
         }
     }
 
@@ -473,7 +472,12 @@ impl Deferral<'_, '_> {
         let is_file = self.held(inode).is_none_or(|it| it.kind() == libc::S_IFREG);
 
         // Even a file that the job has made may be a token that it has put back, and that another process has taken since.
-        let last = self.client.caches.attributes.last_known(inode);
+        let last = self
+            .client
+            .caches
+            .inodes
+            .get(inode)
+            .attributes(Validity::Size, None);
         self.claim(CLAIMS_NAME, last.is_none_or(|it| is_empty_file(&it)) && is_file);
         self.name_subjects(None, Some(inode));
         self.commit(None)?;
@@ -530,7 +534,7 @@ impl Deferral<'_, '_> {
         caches.kernel_cache.moved((from, old), (to, new), false);
         caches.holdings.set_name(to, new, true);
         caches.holdings.moved(inode);
-        moved.inspect(|attributes| caches.attributes.set(inode, attributes, self.now));
+        moved.inspect(|attributes| self.client.assume(inode, attributes, Validity::Size));
         self.set_absent(from, old);
         Some(Vec::new())
     }
@@ -565,7 +569,7 @@ impl Deferral<'_, '_> {
         caches.holdings.edit(inode, |held| *held = attributes);
         caches.answers.invalidate_for(Opcode::SetAttributes, inode);
         if attributes.mode & libc::S_IFMT != libc::S_IFDIR {
-            caches.attributes.set(inode, &attributes, self.now);
+            self.client.assume(inode, &attributes, Validity::Size);
         }
 
         let reply = AttributesReply {
@@ -719,7 +723,7 @@ impl Client {
             .holdings
             .own(inode, holder, self.now)
             .is_some_and(|record| record.is_new);
-        let attributes = self.caches.attributes.for_page_cache(inode, self.now);
+        let attributes = self.known(inode);
         !is_own && attributes.is_some_and(|it| is_empty_file(&it))
     }
 
@@ -777,10 +781,9 @@ impl Client {
             .received(request.order, &reply.after.spares, (request.changes, self.now));
         if reply.error != 0 {
             self.has_rejection = true;
-            request
-                .changed
-                .iter()
-                .for_each(|inode| self.caches.forget_data(*inode));
+            for inode in &request.changed {
+                self.invalidate(*inode, Cause::Failed);
+            }
         }
         if request.changes_names {
             self.caches.confirmed.extend(&request.changed);

@@ -15,6 +15,7 @@ use super::stages::{Exchange, Step};
 use super::{Caller, Client};
 use crate::caches::births;
 use crate::caches::holdings::Holder;
+use crate::inodes::Validity;
 use crate::request::Request;
 use crate::table::{Forwarded, is_output};
 
@@ -92,7 +93,7 @@ impl Client {
         self.caches.holdings.own(directory, holder, self.now)?;
 
         // Another name may be outside the tree.
-        let attributes = self.caches.attributes.for_page_cache(inode, self.now);
+        let attributes = self.known(inode);
         let attributes = attributes.filter(|it| it.links == 1 && it.mode & libc::S_IFMT == libc::S_IFREG)?;
         if !self.caches.holdings.holds(inode, job)
             && !self.table.in_flight().any(|other| other.may_disturb(inode))
@@ -140,7 +141,7 @@ impl Client {
         }
 
         self.caches.holdings.job_of(inode)?;
-        let size = self.caches.attributes.for_page_cache(inode, self.now)?.size;
+        let size = self.known(inode)?.size;
         let is_certain = size == write.offset
             && !self
                 .table
@@ -198,7 +199,10 @@ impl Client {
     /// replaces them anyway. So this needs no [dates](crate::dates), which not every job and file system can have.
     pub(super) fn describe_new(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let inode = exchange.inode();
-        let attributes = self.caches.attributes.provisional(inode);
+        let record = self.caches.inodes.get(inode);
+        let attributes = record
+            .attributes(Validity::Size, None)
+            .filter(|_| record.validity(None) == Validity::Provisional);
         let attributes = attributes.filter(|_| self.write_behind.knows(inode, inode))?;
 
         self.spares.hit();

@@ -72,7 +72,7 @@ impl Client {
             Some(Opcode::Release) => {
                 let stays_open = ReleaseRequest::read_from_prefix(body)
                     .is_ok_and(|(release, _)| release.release_flags & release_flag::KEEP != 0);
-                let file = self.caches.attributes.for_page_cache(header.inode, self.now);
+                let file = self.known(header.inode);
                 stays_open || file.is_some_and(|file| file.links > 0 && (file.size, file.blocks) == (0, 0))
             }
             _ => self.free_space.awaits(header.unique),

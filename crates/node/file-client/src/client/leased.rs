@@ -15,6 +15,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
+use crate::inodes::Validity;
 use crate::lock_leases::{BUSY_PAUSE, DENIED_PAUSE, Lease, Usage};
 use crate::locks::flock;
 use crate::request::encode;
@@ -218,7 +219,7 @@ impl Client {
         self.lock_leases.leases.get_mut(&inode)?.usage = Usage::Open(handle);
 
         let has = |flag: i32| flags as i32 & flag != 0;
-        let known = self.caches.attributes.for_page_cache(inode, now);
+        let known = self.known(inode);
         self.track(exchange);
         let changed: Vec<_> = exchange.forwarded.take()?.touched.inodes().collect();
         if has(libc::O_TRUNC) {
@@ -232,7 +233,7 @@ impl Client {
         }
         if let Some(mut attributes) = known.filter(|_| !changed.is_empty()) {
             attributes.size = if has(libc::O_TRUNC) { 0 } else { attributes.size };
-            self.caches.attributes.set(inode, &attributes, now);
+            self.assume(inode, &attributes, Validity::Size);
         }
 
         if self.table.deferred_count() == 0 {
@@ -343,7 +344,7 @@ impl Client {
     pub(super) fn describe_leased(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let inode = exchange.inode();
         let figures = self.usable_lease(exchange, inode)?.figures(self.now)?;
-        let file = self.caches.attributes.for_page_cache(inode, self.now)?;
+        let file = self.known(inode)?;
         (file.size == 0).then(|| self.answer_figures(exchange, figures))
     }
 

@@ -35,15 +35,7 @@ impl Client {
         let (open, _) = OpenReply::read_from_prefix(&body).ok()?;
 
         self.caches.kernel_cache.opened(inode, Contents::Listing);
-        self.keep_unused(
-            OpenKey {
-                inode,
-                flags: 0,
-                directory,
-            },
-            &open,
-            true,
-        );
+        self.keep_unused(OpenKey::plain(inode, directory), &open, true);
         None
     }
 
@@ -92,7 +84,8 @@ impl Client {
                 0 => continue,
                 inode => inode,
             };
-            let (number, kind) = self.caches.identity(inode, self.now)?;
+            let attributes = self.known_or_held(inode)?;
+            let (number, kind) = (attributes.inode, attributes.mode & libc::S_IFMT);
             if number & ASSIGNED != 0 {
                 (kind == libc::S_IFREG).then(|| self.spares.missed());
                 return None;

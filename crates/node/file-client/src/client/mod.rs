@@ -48,7 +48,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use afield_abi::fuse::{Opcode, RequestHeader, init_flag};
+use afield_abi::fuse::{Attributes, Opcode, RequestHeader, init_flag};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_fuse_device::owners::{IdMap, Owner, Owners};
 use afield_fuse_device::tables::{HashMap, HashSet};
@@ -69,6 +69,7 @@ use crate::contents::Contents;
 use crate::dates::Dates;
 use crate::free_space::FreeSpace;
 use crate::gate::Gate;
+use crate::inodes::{InodeEvent, Validity};
 use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
 use crate::own_sizes::OwnSizes;
@@ -352,6 +353,30 @@ impl Client {
             },
             _ => false,
         }
+    }
+
+    /// Returns the attributes of `inode` if its size is accurate. Its times may not be.
+    fn known(&self, inode: u64) -> Option<Attributes> {
+        self.caches.inodes.attributes(inode, Validity::Size, self.now)
+    }
+
+    /// Like [`known`](Self::known), or else those of a held inode, whose size may be wrong too.
+    fn known_or_held(&self, inode: u64) -> Option<Attributes> {
+        let held = || Some(self.caches.holdings.recent(inode, self.now)?.attributes);
+        self.known(inode).or_else(held)
+    }
+
+    /// Returns the attributes of `inode` if they are home's, and current.
+    fn current(&self, inode: u64) -> Option<Attributes> {
+        self.caches
+            .inodes
+            .attributes(inode, Validity::UntilRead, self.now)
+    }
+
+    /// Records the attributes that a change will leave, which the node has answered itself.
+    fn assume(&mut self, inode: u64, attributes: &Attributes, validity: Validity) {
+        let event = InodeEvent::Assumed(attributes, validity, self.now);
+        self.caches.inodes.apply(inode, event);
     }
 
     fn reply(&mut self, bytes: Vec<u8>) {

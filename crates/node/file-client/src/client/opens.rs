@@ -202,18 +202,14 @@ impl Client {
         self.uses(Shortcut::NoFlush)
             && open.uid != 0
             && !self.locks.has_inode(open.inode)
-            && self
-                .caches
-                .attributes
-                .for_page_cache(open.inode, self.now)
-                .is_some_and(is_foreign)
+            && self.known(open.inode).is_some_and(is_foreign)
     }
 
     /// Answers a read-only open of a file that the node still has whole, and that the guest owns and may read.
     pub(super) fn open_new_file(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (key, header) = (self.open_key(&exchange.request)?, exchange.request.header);
         let held = || Some(self.caches.holdings.recent(key.inode, self.now)?.attributes);
-        let Attributes { mode, uid, .. } = self.caches.attributes.get(key.inode, self.now).or_else(held)?;
+        let Attributes { mode, uid, .. } = self.current(key.inode).or_else(held)?;
         let may_read = mode & libc::S_IFMT == libc::S_IFREG && mode & libc::S_IRUSR != 0 && uid == header.uid;
         if !may_read || !self.caches.written.is_whole(key.inode) {
             return None;
@@ -264,10 +260,7 @@ impl Client {
                 let read = exchange.request.record().ok()?;
                 self.uses(Shortcut::NewFiles) && self.caches.written_range(inode, &read, self.now).is_some()
             }
-            Opcode::GetAttributes => {
-                self.uses(Shortcut::Attributes)
-                    && self.caches.attributes.for_page_cache(inode, self.now).is_some()
-            }
+            Opcode::GetAttributes => self.uses(Shortcut::Attributes) && self.known(inode).is_some(),
             Opcode::Release | Opcode::ReleaseDirectory => true,
             _ => false,
         };
@@ -375,8 +368,10 @@ impl Client {
         let flags = open.open_flags;
         let has = |flag: u32| flags & flag != 0;
 
-        if let Some(contents) = self.contents.as_mut().filter(|_| !how.is_read_only) {
-            let known = created.or_else(|| self.caches.attributes.for_page_cache(inode, self.now));
+        if !how.is_read_only
+            && let known = created.or_else(|| self.known(inode))
+            && let Some(contents) = &mut self.contents
+        {
             contents.opened_for_writing(inode, open, is_new, known.map(|file| file.mode));
             if is_new && !self.caches.written.has(inode) {
                 self.caches.written.collect(inode);

@@ -14,6 +14,7 @@ use super::{Client, HomeReply};
 use crate::caches::CAPABILITIES;
 use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::caches::query_cache::InodeQuery;
+use crate::inodes::Cause;
 use crate::request::{Request, data_reply, encode};
 use crate::write_behind::WriteCompletion;
 
@@ -29,7 +30,7 @@ impl Client {
     /// Records whether home is away. Meanwhile, the caches keep what would expire.
     pub fn set_away(&mut self, is_away: bool) {
         self.outage.is_away = is_away;
-        self.caches.attributes.is_ageless = is_away;
+        self.caches.inodes.is_ageless = is_away;
     }
 
     pub fn writable_inodes(&self) -> impl Iterator<Item = u64> {
@@ -55,12 +56,7 @@ impl Client {
             return None;
         };
         let inode = self.caches.kernel_cache.cached_entry(to, &new)?;
-        let held = || Some(self.caches.holdings.recent(inode, self.now)?.attributes);
-        let attributes = self
-            .caches
-            .attributes
-            .for_page_cache(inode, self.now)
-            .or_else(held)?;
+        let attributes = self.known_or_held(inode)?;
 
         let from = [&self.path_of(request.header.inode)[..], b"/", &old].concat();
         matches!(attributes.mode & libc::S_IFMT, libc::S_IFREG | libc::S_IFDIR)
@@ -142,7 +138,7 @@ impl Client {
             WriteReply::read_from_prefix(reply.body()).is_ok_and(|(it, _)| it.size == write.size);
         if !is_complete && self.table.forwarded(reply.unique).is_none() {
             self.write_behind.fail(header.inode);
-            self.caches.forget_data(header.inode);
+            self.invalidate(header.inode, Cause::Failed);
             self.invalidate_pages([header.inode]);
         }
     }

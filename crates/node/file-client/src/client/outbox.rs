@@ -7,9 +7,10 @@ use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
 use super::{Client, is_reading};
-use crate::caches::opens::{HandleToClose, OpenKey};
+use crate::caches::opens::HandleToClose;
 use crate::caches::prefetch::HomeResource;
 use crate::caches::touched::Modifications;
+use crate::inodes::Cause;
 use crate::request::{Request, encode};
 use crate::table::{Entry, Forwarded};
 
@@ -95,6 +96,12 @@ impl Client {
         self.release(resources);
     }
 
+    /// Drops what `cause` makes stale of `inode`.
+    pub(super) fn invalidate(&mut self, inode: u64, cause: Cause<'_>) {
+        let resources = self.caches.invalidate(inode, cause);
+        self.release(resources);
+    }
+
     /// Makes the next `open` of `inode` go to home.
     pub(super) fn drop_handles(&mut self, inode: u64) {
         let handles = self.caches.opens.invalidate(inode);
@@ -133,25 +140,14 @@ impl Client {
         self.send_own(header, opcode, record.as_bytes())
     }
 
-    /// Releases the inode references and open files of prefetched replies that went unused.
+    /// Releases the inode references and open files of cache entries that went unused.
     pub(super) fn release(&mut self, resources: Vec<HomeResource>) {
         let mut forgets = Vec::new();
         for resource in resources {
             match resource {
                 HomeResource::Nothing | HomeResource::Taken(_) => {}
                 HomeResource::Inode(inode) => forgets.push(ForgetOne { inode, lookups: 1 }),
-                HomeResource::Open {
-                    handle,
-                    inode,
-                    directory,
-                } => {
-                    let key = OpenKey {
-                        inode,
-                        flags: 0,
-                        directory,
-                    };
-                    self.close([(handle, key)]);
-                }
+                HomeResource::Open(handle, key) => self.close([(handle, key)]),
             }
         }
         self.send_forgets(&forgets);
@@ -183,10 +179,7 @@ impl Client {
             // The file may get another ID, under which an open would not find its lease.
             self.return_lease(inode);
             self.own_sizes.forget(inode);
-            // The file gets another ID at its next lookup, and an open of that would wait for the lease.
-            self.return_lease(inode);
-            let handles = self.caches.forget(inode);
-            self.close(handles);
+            self.invalidate(inode, Cause::Forgotten);
         }
 
         if !self.is_referenced(inode) {

@@ -26,6 +26,7 @@ use crate::caches::holdings::Holder;
 use crate::caches::shown::Shown;
 use crate::caches::touched::{DataChange, Modifications};
 use crate::dates::{Date, Times};
+use crate::inodes::{InodeEvent, Validity};
 use crate::request::Request;
 use crate::table::Forwarded;
 
@@ -160,7 +161,7 @@ impl Client {
     /// Lets jobs see the new ctimes that a successful request causes.
     pub(super) fn forget_shown(&mut self, opcode: Opcode, touched: &Modifications) {
         for inode in touched.inodes() {
-            if opcode != Opcode::Open || touched.data_change(inode) != DataChange::None {
+            if opcode != Opcode::Open || touched.data != DataChange::None {
                 self.caches.shown.forget(inode);
             }
         }
@@ -174,7 +175,14 @@ impl Client {
 
     /// Returns what a change starts from. Call before it [touches](Self::touch) the caches.
     pub(super) fn bases(&self, touched: &Modifications) -> Bases {
-        let base = |inode| Some((inode, self.caches.attributes.complete(inode, self.now)?));
+        let base = |inode| {
+            Some((
+                inode,
+                self.caches
+                    .inodes
+                    .attributes(inode, Validity::Predicted, self.now)?,
+            ))
+        };
         touched
             .inodes()
             .filter(|_| self.dates.is_running())
@@ -233,32 +241,27 @@ impl Client {
         created: Option<u64>,
         date: Date,
     ) {
-        let (caches, now, times) = (&mut self.caches, self.now, date.times);
         let moves_file = |inode| {
-            caches
-                .identity(inode, now)
-                .is_some_and(|(_, kind)| kind != libc::S_IFDIR)
+            self.known_or_held(inode)
+                .is_some_and(|it| it.mode & libc::S_IFMT != libc::S_IFDIR)
         };
         let moves_directory = touched.names().len() == 2 && !touched.targets().next().is_some_and(moves_file);
         if !date.is_predictable || moves_directory {
             return;
         }
 
-        let new = created.and_then(|inode| Some((inode, caches.attributes.for_page_cache(inode, now)?)));
+        let new = created.and_then(|inode| Some((inode, self.known(inode)?)));
         for &(inode, before) in bases.iter().chain(&new) {
-            let mut holes = caches.attributes.holes(inode).map_or(0, |holes| *holes);
+            let mut holes = self.caches.inodes.get(inode).holes();
             let after = match touched.names().iter().any(|(directory, _)| *directory == inode) {
-                true => Some(directory_after(request.opcode, before, times)),
-                false => (caches.attributes.for_page_cache(inode, now))
-                    .and_then(|after| file_after(request, [before, after], &mut holes, times)),
+                true => Some(directory_after(request.opcode, before, date.times)),
+                false => self
+                    .known(inode)
+                    .and_then(|after| file_after(request, [before, after], &mut holes, date.times)),
             };
             if let Some(after) = after {
-                caches.attributes.set_predicted(inode, &after, now);
-                caches
-                    .attributes
-                    .holes(inode)
-                    .into_iter()
-                    .for_each(|known| *known = holes);
+                self.assume(inode, &after, Validity::Predicted);
+                self.caches.inodes.apply(inode, InodeEvent::Holes(holes));
             }
         }
     }
@@ -277,13 +280,7 @@ impl Client {
 
     /// Returns whether `inode` is a new file that is still open and empty. Many libraries call `fstat` then, without an interest in the times.
     fn is_just_created(&self, inode: u64) -> bool {
-        let is_empty = || {
-            self.caches
-                .attributes
-                .for_page_cache(inode, self.now)
-                .is_some_and(|it| it.size == 0)
-        };
-        self.write_behind.knows(inode, inode) && is_empty()
+        self.write_behind.knows(inode, inode) && self.known(inode).is_some_and(|it| it.size == 0)
     }
 
     /// Answers with predicted attributes, or with home's if a job has seen a prediction of them.
@@ -291,14 +288,17 @@ impl Client {
         let is_wanted = self.dates.is_running() && !self.is_just_created(exchange.inode());
         let (inode, caches, now) = (exchange.inode(), &mut self.caches, self.now);
         if needs_only_size(&exchange.request) {
-            let attributes = caches.attributes.for_page_cache(inode, now);
+            let attributes = caches.inodes.attributes(inode, Validity::Size, now);
             return answer_attributes(exchange, attributes.filter(|_| caches.shown.has(inode))?, 0);
         }
 
         let job = exchange.context.caller.map_or(Pid::NONE, |caller| caller.job);
         let (mut attributes, is_real) = (
-            caches.attributes.complete(inode, now)?,
-            caches.attributes.get(inode, now).is_some(),
+            caches.inodes.attributes(inode, Validity::Predicted, now)?,
+            caches
+                .inodes
+                .attributes(inode, Validity::UntilRead, now)
+                .is_some(),
         );
         let is_usable = match is_real {
             true => caches.shown.has(inode),
@@ -331,11 +331,10 @@ impl Client {
 
     /// Records that a guest waits for attributes. If its job holds the file, spare inodes and dates avoid the next waits.
     pub(super) fn note_wait(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        // Home's reply must not be contradicted.
         let inode = exchange.inode();
-        self.caches.attributes.drop_prediction(inode);
+        self.caches.inodes.apply(inode, InodeEvent::Awaited);
 
-        let known = self.caches.attributes.for_page_cache(inode, self.now);
+        let known = self.known(inode);
         if known.is_some_and(|it| {
             it.mode & libc::S_IFMT == libc::S_IFREG && it.inode & ASSIGNED != 0 && it.size == 0
         }) {

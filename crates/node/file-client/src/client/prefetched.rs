@@ -26,6 +26,7 @@ use zerocopy::FromBytes;
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
 use crate::caches::listing::Listing;
+use crate::caches::opens::OpenKey;
 use crate::caches::prefetch::{Answer, HomeResource, PrefetchKey};
 use crate::contents::Reader;
 use crate::request::{data_reply, error_reply, is_special};
@@ -261,11 +262,7 @@ fn checked(
             if open.open_flags & open_reply_flag::KEEP_CACHE == 0 || directory && !encoded.is_empty() {
                 return Err(malformed());
             }
-            let brought = HomeResource::Open {
-                handle: open.handle,
-                inode,
-                directory,
-            };
+            let brought = HomeResource::Open(open.handle, OpenKey::plain(inode, directory));
             Ok((Ok(body.to_vec()), brought))
         }
         (PrefetchKey::Query(_, question), result) => {

@@ -19,6 +19,7 @@ use zerocopy::FromBytes;
 use super::{Client, HomeReply, is_reading};
 use crate::caches::Caches;
 use crate::caches::effects::{ReplyEffect, note_entry};
+use crate::inodes::Cause;
 use crate::table::Forwarded;
 
 /// Maximum number of directory entries recorded while mount points are resolved. No sandbox needs this many.
@@ -84,8 +85,8 @@ impl Client {
                 self.caches.written.write(inode, offset, &data);
             }
             // The write may have been short.
-            (Opcode::Write, _) => self.caches.forget_data(inode),
-            (Opcode::SetAttributes, _) if reply.error != 0 => self.caches.forget_data(inode),
+            (Opcode::Write, _) => self.invalidate(inode, Cause::Failed),
+            (Opcode::SetAttributes, _) if reply.error != 0 => self.invalidate(inode, Cause::Failed),
             _ => {}
         }
 

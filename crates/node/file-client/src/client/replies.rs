@@ -15,6 +15,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::file_systems::treatment_of;
 use super::opens::apply_reload;
 use super::{Awaited, Client, Event, HomeReply, Treatment};
+use crate::inodes::Cause;
 use crate::request::data_reply;
 use crate::table::{Entry, Forwarded, PendingOpen, Purpose, is_from_kernel};
 use crate::write_behind::WriteResult;
@@ -70,7 +71,7 @@ impl Client {
             None => {}
             Some(WriteResult::Done) => return Ok(()),
             Some(WriteResult::Failed { inode }) => {
-                self.caches.forget_data(inode);
+                self.invalidate(inode, Cause::Failed);
                 self.invalidate_pages([inode]);
                 return Ok(());
             }

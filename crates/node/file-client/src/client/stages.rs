@@ -12,6 +12,7 @@ use super::{Caller, Client, Event, Question, RequestContext};
 use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
+use crate::inodes::Cause;
 use crate::locks::directory_lock;
 use crate::request::{Request, data_reply, error_reply};
 use crate::table::{Forwarded, Purpose};
@@ -302,7 +303,7 @@ impl Client {
         self.caches.answers.invalidate_for(opcode, header.inode);
 
         let touched = match self.end_of_append(request) {
-            Some(end) => Modifications::write(header.inode, end),
+            Some(end) => Modifications::one(header.inode, Cause::Written(end)),
             None => Modifications::by(request, &effect, &self.caches.kernel_cache),
         };
         let bases = self.bases(&touched);

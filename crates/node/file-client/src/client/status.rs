@@ -64,7 +64,7 @@ impl Client {
             Opcode::Statx if births::is_plain(request) => Shortcut::BirthTimes,
             _ => return None,
         };
-        let attributes = self.caches.attributes.get(inode, self.now)?;
+        let attributes = self.current(inode)?;
         self.real_owner(connection_of(unique), attributes.inode)?;
         let is_special = self.caches.shown.has(inode) || proc_sizes::applies(&attributes);
         if is_special || !self.uses(shortcut) || self.is_ahead_of_kernel() {
@@ -109,7 +109,7 @@ impl Client {
             }
 
             let Some(next) = self.caches.kernel_cache.lasting_entry(at, name) else {
-                let mode = self.caches.attributes.get(at, self.now)?.mode;
+                let mode = self.current(at)?.mode;
                 return (mode & libc::S_IFMT == libc::S_IFREG).then_some(Err(Errno::ENOTDIR));
             };
             if next == 0 {
@@ -138,14 +138,14 @@ impl Client {
 
     /// Returns the mode of `inode`, if that is known to be a directory.
     fn directory_mode(&self, inode: u64) -> Option<u32> {
-        match self.caches.attributes.for_page_cache(inode, self.now) {
+        match self.known(inode) {
             Some(Attributes { mode, .. }) => (mode & libc::S_IFMT == libc::S_IFDIR).then_some(mode),
             None => (inode == ROOT_INODE).then_some(libc::S_IFDIR),
         }
     }
 
     fn describe(&self, inode: u64, call: StatCall<'_>) -> Option<Status> {
-        let attributes @ Attributes { mode, block_size, .. } = self.caches.attributes.get(inode, self.now)?;
+        let attributes @ Attributes { mode, block_size, .. } = self.current(inode)?;
         let is_plain = match mode & libc::S_IFMT {
             libc::S_IFREG | libc::S_IFDIR => true,
             libc::S_IFLNK => !call.follows,

@@ -19,6 +19,7 @@ use super::stages::{Exchange, Step};
 use crate::attribute_changes::{attributes_after, sets_owner};
 use crate::caches::effects::ReplyEffect;
 use crate::caches::touched::Modifications;
+use crate::inodes::{Cause, Validity};
 use crate::request::{Request, encode};
 use crate::table::Purpose;
 use crate::write_behind::WriteCompletion;
@@ -144,11 +145,7 @@ impl Client {
     /// Makes the kernel copy a file by reading and writing, if home has sent its data with the `open`.
     pub(super) fn copy_on_node(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let copy: CopyRangeRequest = exchange.request.record().ok()?;
-        let size = self
-            .caches
-            .attributes
-            .for_page_cache(exchange.inode(), self.now)?
-            .size;
+        let size = self.known(exchange.inode())?.size;
         let is_here = local_handle(&exchange.request).is_some()
             && self.contents.is_some()
             && size <= INLINE_BYTES_MAX as u64;
@@ -174,7 +171,7 @@ impl Client {
     pub(super) fn set_behind(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (request, inode) = (&exchange.request, exchange.inode());
         // The kernel takes the size from the reply, so it has to be right.
-        let before = self.caches.attributes.for_page_cache(inode, self.now);
+        let before = self.known(inode);
         let before = before.filter(|_| self.has_service_credentials(&request.header))?;
         let after = self.predict_attributes(&request.header, &before, &request.record().ok()?)?;
         if !self.write_behind.set(&mut exchange.request, self.now) {
@@ -183,10 +180,10 @@ impl Client {
 
         self.drop_handles(inode);
         self.caches.answers.invalidate_for(exchange.request.opcode, inode);
-        let touched = Modifications::set(inode);
+        let touched = Modifications::one(inode, Cause::SetAttributes);
         let bases = self.bases(&touched);
         self.touch(&touched);
-        self.caches.attributes.set(inode, &after, self.now);
+        self.assume(inode, &after, Validity::Size);
         self.send_behind(exchange, (&touched, &bases));
         self.caches.holdings.edit(inode, |attributes| *attributes = after);
         self.caches.kernel_cache.set_watched(inode, false);

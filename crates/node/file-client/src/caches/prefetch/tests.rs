@@ -17,11 +17,7 @@ fn open(inode: u64, executes: bool) -> PrefetchKey {
 }
 
 fn file(inode: u64, handle: u64) -> HomeResource {
-    HomeResource::Open {
-        handle,
-        inode,
-        directory: false,
-    }
+    HomeResource::Open(handle, OpenKey::plain(inode, false))
 }
 
 #[test]
@@ -57,21 +53,17 @@ fn changes_discard_prefetched_replies() {
     };
     let left = |early: &PrefetchCache| early.held.len();
     let mut one = fill();
-    let change = Change::Name {
-        directory: 1,
-        name: b"b",
-    };
-    assert_eq!(one.changed(&change), [HomeResource::Nothing]);
+    assert_eq!(one.changed(1, Cause::ForeignEntry(b"b")), [HomeResource::Nothing]);
     assert_eq!(left(&one), 3);
     // A lookup reply includes the inode's attributes, and a directory's attributes control access to its
     // names.
     assert_eq!(
-        one.changed(&Change::Attributes { inode: 7 }),
+        one.changed(7, Cause::Foreign),
         [HomeResource::Inode(7), HomeResource::Inode(8)]
     );
-    assert_eq!(one.changed(&Change::Contents { inode: 8 }), [file(8, 40)]);
+    assert_eq!(one.changed(8, Cause::Foreign), [file(8, 40)]);
     assert_eq!(left(&one), 0);
-    assert_eq!(fill().changed(&Change::Everything).len(), 4);
+    assert_eq!(fill().changed(0, Cause::Everything).len(), 4);
     let mut early = fill();
     assert_eq!(early.mark_modified(8).len(), 2);
     assert_eq!(early.hold(open(8, false), Ok(vec![]), file(8, 41)), [file(8, 41)]);
@@ -99,18 +91,17 @@ fn a_lookup_for_mounts_is_reused_until_it_changes() {
     assert_eq!(cache.drop_mount_names(), [HomeResource::Inode(7)]);
     assert_eq!(cache.use_for_mount(1, b"a"), None);
 
-    let (directory, name) = (1, &b"a"[..]);
-    for change in [
-        Change::Name { directory, name },
-        Change::Attributes { inode: 1 },
-        Change::Attributes { inode: 7 },
-        Change::Everything,
+    for (inode, cause) in [
+        (1, Cause::ForeignEntry(b"a")),
+        (1, Cause::Foreign),
+        (7, Cause::Foreign),
+        (0, Cause::Everything),
     ] {
         let mut cache = fill();
         for resource in [HomeResource::Inode(7), HomeResource::Taken(7)] {
             assert_eq!(cache.use_for_mount(1, b"a"), Some((Ok(vec![1]), resource)));
         }
-        assert_eq!(cache.changed(&change), [HomeResource::Taken(7)]);
+        assert_eq!(cache.changed(inode, cause), [HomeResource::Taken(7)]);
         assert_eq!(cache.use_for_mount(1, b"a"), None);
     }
 }
@@ -196,7 +187,7 @@ impl Home {
                     *count -= 1;
                     assert!(*count >= 0, "seed {seed}: {inode} given back too often");
                 }
-                HomeResource::Open { handle, .. } => {
+                HomeResource::Open(handle, _) => {
                     assert!(self.open.remove(&handle), "seed {seed}: {handle} closed twice");
                 }
             }
@@ -298,25 +289,20 @@ fn history(seed: u64) {
                 }
             }
             7 => {
-                let change = match home.random.u64(..8) {
-                    0 => Change::Everything,
-                    1..4 => Change::Name {
-                        directory,
-                        name: text.as_bytes(),
-                    },
-                    4 | 5 => Change::Contents { inode },
-                    _ => Change::Attributes { inode: directory },
+                let (inode, cause) = match home.random.u64(..8) {
+                    0 => (0, Cause::Everything),
+                    1..4 => (directory, Cause::ForeignEntry(text.as_bytes())),
+                    4 | 5 => (inode, Cause::Foreign),
+                    _ => (directory, Cause::Foreign),
                 };
-                match change {
-                    Change::Everything => {
+                match cause {
+                    Cause::Everything => {
                         (1..=12).for_each(|inode| *home.versions.entry(inode).or_default() += 1);
                     }
-                    Change::Name { .. } => *home.names.entry((directory, number)).or_default() += 1,
-                    Change::Contents { inode } | Change::Attributes { inode } => {
-                        *home.versions.entry(inode).or_default() += 1;
-                    }
+                    Cause::Foreign => *home.versions.entry(inode).or_default() += 1,
+                    _ => *home.names.entry((directory, number)).or_default() += 1,
                 }
-                let back = early.changed(&change);
+                let back = early.changed(inode, cause);
                 home.give(seed, back);
             }
             _ => {

@@ -1,0 +1,161 @@
+//! The record of one inode, and the effect of each event on it.
+//!
+//! The kernel requests attributes more often than they change, for example after every read. When a guest changes an inode, home's
+//! reply carries the new ones ([`afield_link::post_op`]).
+
+use std::time::{Duration, Instant};
+
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
+use afield_link::deferred::ASSIGNED;
+
+use super::{Cause, InodeEvent};
+
+/// How long the node caches a file's attributes. This bounds how late guests see the daily update of
+/// an access time under `relatime`, which home does not report.
+pub const LIFETIME: Duration = Duration::from_secs(50 * 60);
+
+/// How much of an inode's attributes is accurate, from least to most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Validity {
+    /// Nothing.
+    #[default]
+    Stale,
+    /// The times may differ, for example after a guest's write. The kernel needs only the size to validate its page cache.
+    Size,
+    /// The file is new and empty, and only its times are estimates.
+    Provisional,
+    /// The node has applied [dated](crate::dates) changes itself. Only their job may see the result, until a read is sent to home.
+    Predicted,
+    /// They are home's, until a read is sent there.
+    UntilRead,
+    /// They also survive reads, which will not change the access time ([`ATTRIBUTES_ATIME_STABLE`]).
+    UntilInvalidated,
+}
+
+/// The amounts that count against the limits.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Usage {
+    /// The records with anything to evict.
+    pub cached: usize,
+}
+
+impl Usage {
+    pub(super) fn replace(&mut self, old: Self, new: Self) {
+        self.cached = self.cached + new.cached - old.cached;
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Record {
+    attributes: Attributes,
+    validity: Validity,
+    expires_at: Option<Instant>,
+    holes: u64,
+}
+
+impl Record {
+    /// Returns the attributes if they have the `least` validity or a higher one, and have not expired by `now`.
+    pub fn attributes(&self, least: Validity, now: Option<Instant>) -> Option<Attributes> {
+        (self.validity(now) >= least).then_some(self.attributes)
+    }
+
+    pub fn validity(&self, now: Option<Instant>) -> Validity {
+        if now < self.expires_at {
+            self.validity
+        } else {
+            Validity::Stale
+        }
+    }
+
+    /// Returns a bit for each of a predicted file's first blocks that writes have skipped. Only writes preserve that.
+    pub fn holes(&self) -> u64 {
+        self.holes
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        let is_cached = self.validity != Validity::Stale;
+        Usage {
+            cached: is_cached.into(),
+        }
+    }
+
+    pub(super) fn is_vacant(&self) -> bool {
+        #[rustfmt::skip]
+        let Self {
+            attributes: _, validity: _, expires_at: _, holes: _,
+        } = self;
+        self.usage().cached == 0
+    }
+
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub(super) fn apply(&mut self, event: InodeEvent<'_>) {
+        match event {
+            InodeEvent::Replied(attributes, is_read, now) => {
+                let validity = match attributes.flags & ATTRIBUTES_ATIME_STABLE {
+                    _ if is_read => Validity::Size,
+                    0 => Validity::UntilRead,
+                    _ => Validity::UntilInvalidated,
+                };
+                self.set_attributes(attributes, validity, now);
+            }
+            InodeEvent::Outdated => self.validity = Validity::Stale,
+            InodeEvent::Assumed(attributes, validity, now) => self.set_attributes(attributes, validity, now),
+            InodeEvent::Holes(holes) => self.holes = holes,
+            InodeEvent::Identified(number) => {
+                let before = std::mem::replace(&mut self.attributes.inode, number);
+                // Home has opened another process's file instead.
+                if before != number && before & ASSIGNED == 0 {
+                    self.validity = self.validity.min(Validity::Size);
+                }
+            }
+            InodeEvent::Read if self.validity == Validity::UntilRead => self.validity = Validity::Stale,
+            InodeEvent::Read | InodeEvent::Awaited => {
+                if self.validity == Validity::Predicted {
+                    self.validity = Validity::Size;
+                }
+            }
+            InodeEvent::Evicted => self.validity = Validity::Stale,
+            InodeEvent::Invalidated(cause) => self.invalidate(cause),
+        }
+    }
+
+    fn set_attributes(&mut self, attributes: &Attributes, validity: Validity, now: Instant) {
+        self.attributes = *attributes;
+        self.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+        (self.validity, self.expires_at, self.holes) = (validity, Some(now + LIFETIME), 0);
+    }
+
+    /// Neither the pattern nor the table has a wildcard, so a new field or cause does not compile until it has a place here.
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn invalidate(&mut self, cause: Cause<'_>) {
+        use Cause::*;
+        use Validity::{Size, Stale};
+
+        let Self {
+            attributes,
+            validity,
+            // These go with the validity.
+            expires_at: _,
+            holes: _,
+        } = self;
+
+        // The highest validity that remains.
+        #[rustfmt::skip]
+        let most = match cause {
+            Written(_) =>                   Size,
+            Entry(_) | Linked | Unlinked => Stale,
+            Modified | Unknown | Failed =>  Stale,
+            SetAttributes =>                Stale,
+            SetXattr =>                     Stale,
+            ForeignEntry(_) =>              Stale,
+            Foreign =>                      Stale,
+            Everything =>                   Stale,
+            Forgotten => return *self = Self::default(),
+        };
+
+        *validity = most.min(*validity);
+        if let Written(end) = cause {
+            attributes.size = attributes.size.max(end);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+use afield_abi::fuse::ATTRIBUTES_ATIME_STABLE;
+
+use super::record::LIFETIME;
+use super::*;
+
+fn reply(inodes: &mut Inodes, inode: u64, flags: u32, now: Instant) {
+    let mut attributes = Attributes::default();
+    (attributes.size, attributes.flags) = (5, flags);
+    inodes.apply(inode, InodeEvent::Replied(&attributes, false, now));
+}
+
+#[test]
+fn attributes_are_cached_until_a_change_or_expiry() {
+    let (mut inodes, now) = (Inodes::default(), Instant::now());
+    let get = |inodes: &Inodes, age| inodes.attributes(7, Validity::UntilRead, now + age);
+    for event in [InodeEvent::Outdated, InodeEvent::Invalidated(Cause::Unknown)] {
+        reply(&mut inodes, 7, ATTRIBUTES_ATIME_STABLE | 2, now);
+        inodes.apply(7, InodeEvent::Read);
+        let known = get(&inodes, LIFETIME / 2).unwrap();
+        assert_eq!((known.size, known.flags, get(&inodes, LIFETIME)), (5, 2, None));
+        inodes.apply_to_all(&event);
+        assert!(inodes.records.is_empty() && inodes.recent.is_empty());
+    }
+}
+
+#[test]
+fn attributes_with_an_unstable_atime_are_cached_until_a_read() {
+    let (mut inodes, now) = (Inodes::default(), Instant::now());
+    reply(&mut inodes, 7, 0, now);
+    assert!(inodes.attributes(7, Validity::UntilRead, now).is_some());
+    inodes.apply(7, InodeEvent::Read);
+    assert_eq!(inodes.attributes(7, Validity::Size, now), None);
+}
+
+#[test]
+fn writes_update_the_cached_size() {
+    let (mut inodes, now) = (Inodes::default(), Instant::now());
+    let sizes = |inodes: &mut Inodes, cause| {
+        inodes.apply(7, InodeEvent::Invalidated(cause));
+        inodes.apply(7, InodeEvent::Read);
+        [Validity::Size, Validity::Provisional].map(|it| Some(inodes.attributes(7, it, now)?.size))
+    };
+    assert_eq!(sizes(&mut inodes, Cause::Written(10)), [None, None]);
+    reply(&mut inodes, 7, 0, now);
+    assert_eq!(sizes(&mut inodes, Cause::Written(3)), [Some(5), None]);
+    assert_eq!(sizes(&mut inodes, Cause::Written(12)), [Some(12), None]);
+    assert_eq!(sizes(&mut inodes, Cause::Foreign), [None, None]);
+}
+
+#[test]
+fn a_scan_that_does_not_quite_fit_mostly_hits() {
+    let (mut inodes, now, most) = (Inodes::default(), Instant::now(), CACHED_MAX.get());
+    let mut scan = || {
+        let is_hit = |inode: &u64| {
+            let is_cached = inodes.records.contains_key(inode);
+            reply(&mut inodes, *inode, 0, now);
+            is_cached
+        };
+        let hits = (0..most as u64 * 11 / 10).filter(is_hit).count();
+        assert!(inodes.records.len() <= most);
+        hits
+    };
+
+    assert_eq!(scan(), 0);
+    assert!((0..3).all(|_| scan() > most / 2));
+}
