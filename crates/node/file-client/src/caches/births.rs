@@ -1,17 +1,10 @@
-//! Answers `statx` from cached attributes and birth times. The kernel requests the birth time once per file
-//! even if it has valid attributes, and some programs query it for every file.
+//! Builds the replies to `statx` from cached attributes and birth times.
 
 use afield_abi::fuse::{Attributes, Statx, StatxReply, StatxRequest, StatxTime};
-use afield_fuse_device::tables::HashMap;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{HAS_BIRTH_TIME, PostOpAttributes};
-use afield_linux::Limit;
 
-use super::eviction::make_room;
 use crate::request::Request;
-
-/// Maximum number of cached birth times.
-const INODES_MAX: Limit = Limit::new(1 << 18, 2);
 
 /// `STATX_BASIC_STATS`: the `statx` mask for the attributes that `stat` also returns.
 const BASIC: u32 = 0x7ff;
@@ -20,55 +13,30 @@ const BIRTH: u32 = 0x800;
 /// `AT_STATX_FORCE_SYNC`.
 const FORCED: u32 = 0x2000;
 
-/// Cached birth times by inode. They never change.
-#[derive(Debug, Default)]
-pub struct BirthTimes {
-    of: HashMap<u64, StatxTime>,
+/// Returns a file's birth time, if it is among the attributes that home attached to a FUSE reply.
+pub fn in_post_op(after: &PostOpAttributes) -> Option<StatxTime> {
+    (after.flags & HAS_BIRTH_TIME != 0).then_some(StatxTime {
+        seconds: after.birth,
+        nanoseconds: after.birth_nanoseconds,
+        reserved: 0,
+    })
 }
 
-impl BirthTimes {
-    /// Caches a file's birth time, if it is among the attributes that home attached to a FUSE reply.
-    pub fn learn_after(&mut self, after: &PostOpAttributes) {
-        if after.flags & HAS_BIRTH_TIME != 0 {
-            let time = StatxTime {
-                seconds: after.birth,
-                nanoseconds: after.birth_nanoseconds,
-                reserved: 0,
-            };
-            self.insert(after.inode, time);
-        }
-    }
+pub fn in_status(status: &Statx) -> Option<StatxTime> {
+    (status.mask & BIRTH != 0).then_some(status.btime)
+}
 
-    /// Caches the birth time in a `statx` reply, if present.
-    pub fn learn(&mut self, inode: u64, reply: &StatxReply) {
-        if reply.statx.mask & BIRTH != 0 {
-            self.insert(inode, reply.statx.btime);
-        }
-    }
-
-    fn insert(&mut self, inode: u64, time: StatxTime) {
-        make_room(&mut self.of, inode, INODES_MAX.get());
-        self.of.insert(inode, time);
-    }
-
-    /// Drops the birth time of an inode that the kernel has forgotten.
-    pub fn forget(&mut self, inode: u64) {
-        self.of.remove(&inode);
-    }
-
-    /// Builds a `statx` reply from `attributes`, if the inode's birth time is cached.
-    pub fn reply(&self, inode: u64, attributes: &Attributes) -> Option<StatxReply> {
-        let btime = *self.of.get(&inode)?;
-        Some(StatxReply {
-            valid: FOREVER_SECONDS,
-            statx: Statx {
-                mask: BASIC | BIRTH,
-                btime,
-                ..basic_status(attributes)
-            },
-            ..StatxReply::default()
-        })
-    }
+/// Builds a `statx` reply from `attributes`, if the birth time is known.
+pub fn reply(attributes: &Attributes, birth: Option<StatxTime>) -> Option<StatxReply> {
+    Some(StatxReply {
+        valid: FOREVER_SECONDS,
+        statx: Statx {
+            mask: BASIC | BIRTH,
+            btime: birth?,
+            ..basic_status(attributes)
+        },
+        ..StatxReply::default()
+    })
 }
 
 /// Converts the attributes of a file that is not a device into a `statx` record without a birth time.
@@ -109,33 +77,19 @@ mod tests {
 
     #[test]
     fn cached_birth_time_completes_statx() {
-        let mut births = BirthTimes::default();
         let attributes = Attributes {
             size: 7,
             mode: libc::S_IFREG | 0o600,
             ..Attributes::default()
         };
-        assert!(births.reply(5, &attributes).is_none());
-        births.learn_after(&PostOpAttributes {
-            inode: 5,
-            ..PostOpAttributes::default()
-        });
-        assert!(births.reply(5, &attributes).is_none());
-        births.learn_after(&PostOpAttributes {
-            inode: 5,
-            flags: HAS_BIRTH_TIME,
-            birth: -3,
-            birth_nanoseconds: 4,
-            ..PostOpAttributes::default()
-        });
-        let reply = births.reply(5, &attributes).unwrap();
-        let Statx {
-            size, mask, btime, ..
-        } = reply.statx;
-        assert_eq!((size, mask, btime.seconds, btime.nanoseconds), (7, 0xfff, -3, 4));
-        births.learn(6, &reply);
-        assert!(births.reply(6, &attributes).is_some());
-        births.forget(6);
-        assert!(births.reply(6, &attributes).is_none());
+        let mut after = PostOpAttributes::default();
+        assert!(reply(&attributes, in_post_op(&after)).is_none());
+        (after.flags, after.birth, after.birth_nanoseconds) = (HAS_BIRTH_TIME, -3, 4);
+        let status = reply(&attributes, in_post_op(&after)).unwrap().statx;
+        let time = in_status(&status).unwrap();
+        assert_eq!(
+            (status.size, status.mask, time.seconds, time.nanoseconds),
+            (7, 0xfff, -3, 4)
+        );
     }
 }

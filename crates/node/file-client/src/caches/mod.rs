@@ -40,7 +40,9 @@ pub mod written;
 use std::ops::Range;
 use std::time::Instant;
 
-use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, edit_entries};
+use afield_abi::fuse::{
+    ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, StatxTime, edit_entries,
+};
 use afield_fuse_device::TRANSFER_BYTES_MAX;
 use afield_fuse_device::kernel_cache::KernelCache;
 use afield_fuse_device::tables::{HashMap, HashSet};
@@ -49,7 +51,6 @@ use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
 use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
 
-use self::births::BirthTimes;
 use self::effects::note_entry;
 use self::fixed_entries::FixedEntries;
 use self::holdings::Holdings;
@@ -121,7 +122,6 @@ pub struct Caches {
     pub prefetched: PrefetchCache,
     pub inodes: Inodes,
     pub written: WrittenData,
-    pub births: BirthTimes,
     pub holdings: Holdings,
     pub shown: shown::ShownAttributes,
     pub own_listings: own_listings::OwnListings,
@@ -241,7 +241,7 @@ impl Caches {
         }
         self.settle(after.inode, &after.attributes, true, (changes, now));
         self.kernel_cache.set_watched(after.inode, true);
-        self.births.learn_after(after);
+        self.learn_birth(after.inode, births::in_post_op(after));
         if after.flags & EMPTY != 0 && self.may_derive() {
             // Nothing was cached for this directory before, so there is nothing to release.
             let _ = self.prefetched.hold_listing(after.inode, Listing::empty());
@@ -253,13 +253,17 @@ impl Caches {
         }
     }
 
+    pub fn learn_birth(&mut self, inode: u64, birth: Option<StatxTime>) {
+        birth.inspect(|time| self.inodes.apply(inode, InodeEvent::Born(*time)));
+    }
+
     /// Replaces the placeholder for a new file's inode number, whatever guests have done to the file since.
     pub fn identify(&mut self, after: &PostOpAttributes) {
         let (inode, number) = (after.inode, after.attributes.inode);
         self.holdings.edit(inode, |attributes| attributes.inode = number);
         self.inodes.apply(inode, InodeEvent::Identified(number));
         if self.kernel_cache.is_known(inode) {
-            self.births.learn_after(after);
+            self.learn_birth(after.inode, births::in_post_op(after));
         }
     }
 
@@ -385,7 +389,6 @@ impl Caches {
             self.answers.forget(inode);
         }
         if cause == Forgotten {
-            self.births.forget(inode);
             self.shown.forget(inode);
             self.own_listings.forget(inode);
             self.generated.remove(&inode);

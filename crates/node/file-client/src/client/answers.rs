@@ -176,7 +176,7 @@ impl Client {
     pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let attributes = self.current(exchange.inode());
         let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
-        let mut reply = self.caches.births.reply(exchange.inode(), &attributes)?;
+        let mut reply = births::reply(&attributes, self.caches.inodes.get(exchange.inode()).birth())?;
         if proc_sizes::applies(&attributes) {
             reply.valid = 0;
         }

@@ -58,7 +58,7 @@ use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
 use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
-use crate::caches::{CAPABILITIES, Caches};
+use crate::caches::{CAPABILITIES, Caches, births};
 use crate::dates::Date;
 use crate::inodes::{Cause, Validity};
 use crate::request::{Request, encode};
@@ -251,10 +251,7 @@ impl Deferral<'_, '_> {
         match spare {
             Some(spare) => {
                 self.client.assume(inode, &attributes, Validity::Provisional);
-                self.client
-                    .caches
-                    .births
-                    .learn_after(&PostOpAttributes { inode, ..spare });
+                self.client.caches.learn_birth(inode, births::in_post_op(&spare));
             }
             None => entry.entry_valid = 0,
         }

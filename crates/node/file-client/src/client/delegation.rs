@@ -210,7 +210,7 @@ impl Client {
             return answer_attributes(exchange, attributes, 0);
         }
 
-        let reply = self.caches.births.reply(inode, &attributes);
+        let reply = births::reply(&attributes, self.caches.inodes.get(inode).birth());
         let mut reply = reply.filter(|_| births::is_plain(&exchange.request))?;
         reply.valid = 0;
         exchange.answer(reply.as_bytes())

@@ -305,8 +305,10 @@ impl Client {
             false => attributes.inode & ASSIGNED == 0 && caches.holdings.holds(inode, job),
         };
         let is_statx = exchange.request.opcode == Opcode::Statx;
-        let has_birth =
-            || births::is_plain(&exchange.request) && caches.births.reply(inode, &attributes).is_some();
+        let has_birth = || {
+            births::is_plain(&exchange.request)
+                && births::reply(&attributes, caches.inodes.get(inode).birth()).is_some()
+        };
         if !is_usable || is_statx && !has_birth() {
             return None;
         }
@@ -325,7 +327,7 @@ impl Client {
         if !is_statx {
             return answer_attributes(exchange, attributes, 0);
         }
-        let reply = caches.births.reply(inode, &attributes)?;
+        let reply = births::reply(&attributes, caches.inodes.get(inode).birth())?;
         exchange.answer(StatxReply { valid: 0, ..reply }.as_bytes())
     }
 

@@ -17,8 +17,8 @@ use afield_linux::Errno;
 use zerocopy::FromBytes;
 
 use super::{Client, HomeReply, is_reading};
-use crate::caches::Caches;
 use crate::caches::effects::{ReplyEffect, note_entry};
+use crate::caches::{Caches, births};
 use crate::inodes::Cause;
 use crate::table::Forwarded;
 
@@ -283,7 +283,7 @@ impl Success<'_> {
             }
             ReplyEffect::Statx => {
                 if let Ok((reply, _)) = StatxReply::read_from_prefix(body) {
-                    caches.births.learn(sent.inode, &reply);
+                    caches.learn_birth(sent.inode, births::in_status(&reply.statx));
                     caches.kernel_cache.set_watched(sent.inode, reply.valid > 0);
                 }
             }

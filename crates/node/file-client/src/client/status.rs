@@ -72,7 +72,7 @@ impl Client {
         }
 
         let reply = if request.opcode == Opcode::Statx {
-            let cached = self.caches.births.reply(inode, &attributes)?;
+            let cached = births::reply(&attributes, self.caches.inodes.get(inode).birth())?;
             data_reply(unique, &[StatxReply { valid: 0, ..cached }.as_bytes()])
         } else {
             let uncacheable = AttributesReply {
@@ -162,7 +162,7 @@ impl Client {
         }
 
         let mut record = match call.wants_birth {
-            true => self.caches.births.reply(inode, &attributes)?.statx,
+            true => births::reply(&attributes, self.caches.inodes.get(inode).birth())?.statx,
             false => basic_status(&attributes),
         };
         let connection = self.caches.kernel_cache.connections(inode).only()?;

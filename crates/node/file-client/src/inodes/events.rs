@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use afield_abi::fuse::Attributes;
+use afield_abi::fuse::{Attributes, StatxTime};
 
 use super::Validity;
 
@@ -22,6 +22,7 @@ pub enum InodeEvent<'a> {
     Read,
     /// A guest waits for home's attributes, which no prediction may contradict afterwards.
     Awaited,
+    Born(StatxTime),
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

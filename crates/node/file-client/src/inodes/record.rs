@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, StatxTime};
 use afield_link::deferred::ASSIGNED;
 
 use super::{Cause, InodeEvent};
@@ -51,6 +51,8 @@ pub struct Record {
     validity: Validity,
     expires_at: Option<Instant>,
     holes: u64,
+    /// The kernel requests this once per file even if it has valid attributes, and some programs query it for every file.
+    birth: Option<StatxTime>,
 }
 
 impl Record {
@@ -72,8 +74,12 @@ impl Record {
         self.holes
     }
 
+    pub fn birth(&self) -> Option<StatxTime> {
+        self.birth
+    }
+
     pub(super) fn usage(&self) -> Usage {
-        let is_cached = self.validity != Validity::Stale;
+        let is_cached = self.validity != Validity::Stale || self.birth.is_some();
         Usage {
             cached: is_cached.into(),
         }
@@ -82,7 +88,7 @@ impl Record {
     pub(super) fn is_vacant(&self) -> bool {
         #[rustfmt::skip]
         let Self {
-            attributes: _, validity: _, expires_at: _, holes: _,
+            attributes: _, validity: _, expires_at: _, holes: _, birth: _,
         } = self;
         self.usage().cached == 0
     }
@@ -114,7 +120,8 @@ impl Record {
                     self.validity = Validity::Size;
                 }
             }
-            InodeEvent::Evicted => self.validity = Validity::Stale,
+            InodeEvent::Born(time) => self.birth = Some(time),
+            InodeEvent::Evicted => (self.validity, self.birth) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
     }
@@ -137,6 +144,8 @@ impl Record {
             // These go with the validity.
             expires_at: _,
             holes: _,
+            // No change makes these wrong.
+            birth: _,
         } = self;
 
         // The highest validity that remains.

@@ -64,3 +64,13 @@ fn a_scan_that_does_not_quite_fit_mostly_hits() {
     assert_eq!(scan(), 0);
     assert!((0..3).all(|_| scan() > most / 2));
 }
+
+#[test]
+fn a_birth_time_lasts_until_the_inode_is_forgotten() {
+    let (mut inodes, time) = (Inodes::default(), afield_abi::fuse::StatxTime::default());
+    inodes.apply(7, InodeEvent::Born(time));
+    inodes.apply_to_all(&InodeEvent::Invalidated(Cause::Everything));
+    assert_eq!(inodes.get(7).birth(), Some(time));
+    inodes.apply(7, InodeEvent::Invalidated(Cause::Forgotten));
+    assert_eq!(inodes.get(7).birth(), None);
+}
