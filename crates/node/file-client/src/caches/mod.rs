@@ -63,9 +63,6 @@ use self::written::WrittenData;
 use crate::attribute_changes::AcceptedOwners;
 use crate::inodes::{Cause, InodeEvent, Inodes, Validity};
 
-/// Maximum total size of cached symbolic link targets.
-const LINKS_BYTES_MAX: Limit = Limit::new(8 << 20, 4);
-
 /// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
 /// are treated as just changed or read.
 const CHANGED_MAX: Limit = Limit::new(1 << 14, 2);
@@ -140,9 +137,6 @@ pub struct Caches {
     reported: [Vec<(Option<u64>, u64)>; 2],
     /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
-    /// Cached symbolic link targets by inode; `links_bytes` is their total length.
-    pub links: HashMap<u64, Box<[u8]>>,
-    links_bytes: usize,
     /// Whether the node derives entries of `prefetched` from guests' changes.
     pub ignores_own_changes: bool,
 }
@@ -324,26 +318,6 @@ impl Caches {
         }
     }
 
-    pub fn learn_link(&mut self, inode: u64, target: &[u8]) {
-        if self.kernel_cache.is_watched(inode) {
-            self.insert_link(inode, target);
-        }
-    }
-
-    pub fn insert_link(&mut self, inode: u64, target: &[u8]) {
-        if self.links_bytes + target.len() <= LINKS_BYTES_MAX.get() {
-            self.forget_link(inode);
-            self.links_bytes += target.len();
-            self.links.insert(inode, target.into());
-        }
-    }
-
-    fn forget_link(&mut self, inode: u64) {
-        if let Some(target) = self.links.remove(&inode) {
-            self.links_bytes -= target.len();
-        }
-    }
-
     /// Drops what another process's `change` makes stale. Returns what home must release.
     pub fn report(&mut self, change: Change<'_>) -> Vec<HomeResource> {
         self.holdings.changed(&change, &self.kernel_cache);
@@ -378,14 +352,11 @@ impl Caches {
         }
         if cause == Everything {
             self.answers.forget_all();
-            self.links.clear();
-            self.links_bytes = 0;
         }
         if cause == Foreign {
             self.shown.note_foreign_change(inode);
         }
         if matches!(cause, Foreign | Forgotten) {
-            self.forget_link(inode);
             self.answers.forget(inode);
         }
         if cause == Forgotten {

@@ -176,7 +176,7 @@ impl Client {
     pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let attributes = self.current(exchange.inode());
         let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
-        let mut reply = births::reply(&attributes, self.caches.inodes.get(exchange.inode()).birth())?;
+        let mut reply = births::reply(&attributes, self.inode(exchange.inode()).birth())?;
         if proc_sizes::applies(&attributes) {
             reply.valid = 0;
         }
@@ -185,7 +185,7 @@ impl Client {
 
     /// The kernel itself caches the targets of links only on the root file system.
     pub(super) fn read_link(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        exchange.answer(self.caches.links.get(&exchange.inode())?)
+        exchange.answer(self.inode(exchange.inode()).target()?)
     }
 
     pub(super) fn answer_query(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

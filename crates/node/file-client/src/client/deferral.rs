@@ -60,7 +60,7 @@ use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
 use crate::caches::{CAPABILITIES, Caches, births};
 use crate::dates::Date;
-use crate::inodes::{Cause, Validity};
+use crate::inodes::{Cause, InodeEvent, Validity};
 use crate::request::{Request, encode};
 use crate::spares::Order;
 use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
@@ -342,7 +342,7 @@ impl Deferral<'_, '_> {
         self.claim(CLAIMS_NAME, true);
         self.commit(Some(attributes.inode))?;
         let entry = self.enter(name, attributes);
-        self.client.caches.insert_link(entry.inode, target);
+        self.client.apply(entry.inode, InodeEvent::Target(target));
         Some(entry.as_bytes().to_vec())
     }
 

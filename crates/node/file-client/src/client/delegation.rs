@@ -199,7 +199,7 @@ impl Client {
     /// replaces them anyway. So this needs no [dates](crate::dates), which not every job and file system can have.
     pub(super) fn describe_new(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let inode = exchange.inode();
-        let record = self.caches.inodes.get(inode);
+        let record = self.inode(inode);
         let attributes = record
             .attributes(Validity::Size, None)
             .filter(|_| record.validity(None) == Validity::Provisional);
@@ -210,7 +210,7 @@ impl Client {
             return answer_attributes(exchange, attributes, 0);
         }
 
-        let reply = births::reply(&attributes, self.caches.inodes.get(inode).birth());
+        let reply = births::reply(&attributes, self.inode(inode).birth());
         let mut reply = reply.filter(|_| births::is_plain(&exchange.request))?;
         reply.valid = 0;
         exchange.answer(reply.as_bytes())

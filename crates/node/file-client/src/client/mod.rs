@@ -69,7 +69,7 @@ use crate::contents::Contents;
 use crate::dates::Dates;
 use crate::free_space::FreeSpace;
 use crate::gate::Gate;
-use crate::inodes::{InodeEvent, Validity};
+use crate::inodes::{InodeEvent, Record, Validity};
 use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
 use crate::own_sizes::OwnSizes;
@@ -355,6 +355,10 @@ impl Client {
         }
     }
 
+    fn inode(&self, inode: u64) -> &Record {
+        self.caches.inodes.get(inode)
+    }
+
     /// Returns the attributes of `inode` if its size is accurate. Its times may not be.
     fn known(&self, inode: u64) -> Option<Attributes> {
         self.caches.inodes.attributes(inode, Validity::Size, self.now)
@@ -373,10 +377,13 @@ impl Client {
             .attributes(inode, Validity::UntilRead, self.now)
     }
 
+    fn apply(&mut self, inode: u64, event: InodeEvent<'_>) {
+        self.caches.inodes.apply(inode, event);
+    }
+
     /// Records the attributes that a change will leave, which the node has answered itself.
     fn assume(&mut self, inode: u64, attributes: &Attributes, validity: Validity) {
-        let event = InodeEvent::Assumed(attributes, validity, self.now);
-        self.caches.inodes.apply(inode, event);
+        self.apply(inode, InodeEvent::Assumed(attributes, validity, self.now));
     }
 
     fn reply(&mut self, bytes: Vec<u8>) {

@@ -252,7 +252,7 @@ impl Client {
 
         let new = created.and_then(|inode| Some((inode, self.known(inode)?)));
         for &(inode, before) in bases.iter().chain(&new) {
-            let mut holes = self.caches.inodes.get(inode).holes();
+            let mut holes = self.inode(inode).holes();
             let after = match touched.names().iter().any(|(directory, _)| *directory == inode) {
                 true => Some(directory_after(request.opcode, before, date.times)),
                 false => self
@@ -261,7 +261,7 @@ impl Client {
             };
             if let Some(after) = after {
                 self.assume(inode, &after, Validity::Predicted);
-                self.caches.inodes.apply(inode, InodeEvent::Holes(holes));
+                self.apply(inode, InodeEvent::Holes(holes));
             }
         }
     }
@@ -334,7 +334,7 @@ impl Client {
     /// Records that a guest waits for attributes. If its job holds the file, spare inodes and dates avoid the next waits.
     pub(super) fn note_wait(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let inode = exchange.inode();
-        self.caches.inodes.apply(inode, InodeEvent::Awaited);
+        self.apply(inode, InodeEvent::Awaited);
 
         let known = self.known(inode);
         if known.is_some_and(|it| {

@@ -29,7 +29,7 @@ impl Client {
     /// Returns the target of the symbolic link at an absolute path without other links, if it is cached.
     pub fn cached_link(&self, path: &[u8]) -> Option<&[u8]> {
         let inode = self.caches.kernel_cache.follow(ROOT_INODE, path)?;
-        self.caches.links.get(&inode).map(|target| &**target)
+        self.inode(inode).target()
     }
 
     pub(super) fn is_anchored(&self, directory: u64, name: &[u8]) -> bool {

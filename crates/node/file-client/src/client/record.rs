@@ -19,7 +19,7 @@ use zerocopy::FromBytes;
 use super::{Client, HomeReply, is_reading};
 use crate::caches::effects::{ReplyEffect, note_entry};
 use crate::caches::{Caches, births};
-use crate::inodes::Cause;
+use crate::inodes::{Cause, InodeEvent};
 use crate::table::Forwarded;
 
 /// Maximum number of directory entries recorded while mount points are resolved. No sandbox needs this many.
@@ -234,7 +234,9 @@ impl Success<'_> {
                     caches.holdings.set_name(directory, old, false);
                 }
             }
-            ReplyEffect::Link => caches.learn_link(sent.inode, body),
+            ReplyEffect::Link if caches.kernel_cache.is_watched(sent.inode) => {
+                caches.inodes.apply(sent.inode, InodeEvent::Target(body));
+            }
             ReplyEffect::Listing => {
                 let place = (directory, self.connection);
                 caches.learn_listing(
@@ -287,7 +289,7 @@ impl Success<'_> {
                     caches.kernel_cache.set_watched(sent.inode, reply.valid > 0);
                 }
             }
-            ReplyEffect::Nothing | ReplyEffect::Answer(..) => {}
+            ReplyEffect::Nothing | ReplyEffect::Link | ReplyEffect::Answer(..) => {}
         }
     }
 

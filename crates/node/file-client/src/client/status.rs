@@ -72,7 +72,7 @@ impl Client {
         }
 
         let reply = if request.opcode == Opcode::Statx {
-            let cached = births::reply(&attributes, self.caches.inodes.get(inode).birth())?;
+            let cached = births::reply(&attributes, self.inode(inode).birth())?;
             data_reply(unique, &[StatxReply { valid: 0, ..cached }.as_bytes()])
         } else {
             let uncacheable = AttributesReply {
@@ -116,7 +116,7 @@ impl Client {
                 return Some(Err(Errno::ENOENT));
             }
             let is_followed = call.follows || !names.is_empty();
-            let Some(target) = self.caches.links.get(&next).filter(|_| is_followed) else {
+            let Some(target) = self.inode(next).target().filter(|_| is_followed) else {
                 parents.push(std::mem::replace(&mut at, next));
                 continue;
             };
@@ -162,7 +162,7 @@ impl Client {
         }
 
         let mut record = match call.wants_birth {
-            true => births::reply(&attributes, self.caches.inodes.get(inode).birth())?.statx,
+            true => births::reply(&attributes, self.inode(inode).birth())?.statx,
             false => basic_status(&attributes),
         };
         let connection = self.caches.kernel_cache.connections(inode).only()?;

@@ -23,6 +23,7 @@ pub enum InodeEvent<'a> {
     /// A guest waits for home's attributes, which no prediction may contradict afterwards.
     Awaited,
     Born(StatxTime),
+    Target(&'a [u8]),
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

@@ -22,6 +22,9 @@ const CACHED_MAX: Limit = Limit::new(1 << 18, 4);
 /// The fraction of those that is evicted at once, so that the cost of the pass is spread over many insertions.
 const EVICTED_PART: usize = 16;
 
+/// Maximum total size of the targets of symbolic links.
+const TARGET_BYTES_MAX: Limit = Limit::new(8 << 20, 4);
+
 /// The records, by inode ID.
 #[derive(Debug, Default)]
 pub struct Inodes {
@@ -51,6 +54,9 @@ impl Inodes {
     pub fn apply(&mut self, inode: u64, event: InodeEvent<'_>) {
         let record = match event {
             InodeEvent::Invalidated(_) | InodeEvent::Read => self.records.get_mut(&inode),
+            InodeEvent::Target(target) if self.usage.target_bytes + target.len() > TARGET_BYTES_MAX.get() => {
+                None
+            }
             _ => Some(self.records.entry(inode).or_default()),
         };
         let Some(record) = record else {

@@ -37,11 +37,13 @@ pub enum Validity {
 pub struct Usage {
     /// The records with anything to evict.
     pub cached: usize,
+    pub target_bytes: usize,
 }
 
 impl Usage {
     pub(super) fn replace(&mut self, old: Self, new: Self) {
         self.cached = self.cached + new.cached - old.cached;
+        self.target_bytes = self.target_bytes + new.target_bytes - old.target_bytes;
     }
 }
 
@@ -53,6 +55,7 @@ pub struct Record {
     holes: u64,
     /// The kernel requests this once per file even if it has valid attributes, and some programs query it for every file.
     birth: Option<StatxTime>,
+    target: Option<Box<[u8]>>,
 }
 
 impl Record {
@@ -78,10 +81,16 @@ impl Record {
         self.birth
     }
 
+    /// Returns the target of a symbolic link.
+    pub fn target(&self) -> Option<&[u8]> {
+        self.target.as_deref()
+    }
+
     pub(super) fn usage(&self) -> Usage {
         let is_cached = self.validity != Validity::Stale || self.birth.is_some();
         Usage {
             cached: is_cached.into(),
+            target_bytes: self.target().map_or(0, <[u8]>::len),
         }
     }
 
@@ -89,8 +98,9 @@ impl Record {
         #[rustfmt::skip]
         let Self {
             attributes: _, validity: _, expires_at: _, holes: _, birth: _,
+            target,
         } = self;
-        self.usage().cached == 0
+        self.usage().cached == 0 && target.is_none()
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
@@ -121,6 +131,7 @@ impl Record {
                 }
             }
             InodeEvent::Born(time) => self.birth = Some(time),
+            InodeEvent::Target(target) => self.target = Some(target.into()),
             InodeEvent::Evicted => (self.validity, self.birth) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
@@ -137,10 +148,13 @@ impl Record {
     fn invalidate(&mut self, cause: Cause<'_>) {
         use Cause::*;
         use Validity::{Size, Stale};
+        const KEEP: bool = false;
+        const DROP: bool = true;
 
         let Self {
             attributes,
             validity,
+            target,
             // These go with the validity.
             expires_at: _,
             holes: _,
@@ -148,17 +162,17 @@ impl Record {
             birth: _,
         } = self;
 
-        // The highest validity that remains.
+        // The highest validity that remains, and what is dropped.
         #[rustfmt::skip]
-        let most = match cause {
-            Written(_) =>                   Size,
-            Entry(_) | Linked | Unlinked => Stale,
-            Modified | Unknown | Failed =>  Stale,
-            SetAttributes =>                Stale,
-            SetXattr =>                     Stale,
-            ForeignEntry(_) =>              Stale,
-            Foreign =>                      Stale,
-            Everything =>                   Stale,
+        let (most, of_target) = match cause {
+            Written(_) =>                   (Size,  KEEP),
+            Entry(_) | Linked | Unlinked => (Stale, KEEP),
+            Modified | Unknown | Failed =>  (Stale, KEEP),
+            SetAttributes =>                (Stale, KEEP),
+            SetXattr =>                     (Stale, KEEP),
+            ForeignEntry(_) =>              (Stale, KEEP),
+            Foreign =>                      (Stale, DROP),
+            Everything =>                   (Stale, DROP),
             Forgotten => return *self = Self::default(),
         };
 
@@ -166,5 +180,6 @@ impl Record {
         if let Written(end) = cause {
             attributes.size = attributes.size.max(end);
         }
+        target.take_if(|_| of_target);
     }
 }
