@@ -11,8 +11,8 @@ use afield_fuse_device::RESERVED_BITS;
 use afield_fuse_device::kernel_cache::{Contents, KernelCache};
 use afield_link::invalidation::FOREVER_SECONDS;
 
-use super::query_cache::{InodeQuery, QueryGeneration};
 use crate::attribute_changes;
+use crate::inodes::answers::InodeQuery;
 use crate::request::{Request, is_special};
 
 /// How home's reply to a FUSE request affects the node's file caches.
@@ -42,9 +42,8 @@ pub enum ReplyEffect {
     },
     /// Home's FUSE reply answers an access check or extended attribute lookup.
     ///
-    /// The second field is the generation that the node's cache of such answers had when the request was
-    /// sent. If the generation has advanced since, the answer may be stale and is not cached.
-    Answer(InodeQuery, QueryGeneration),
+    /// The second field is the [generation](crate::inodes::Inodes::generation) at which the request was sent.
+    Answer(InodeQuery, u64),
 }
 
 pub fn reply_effect(request: &Request<'_>) -> ReplyEffect {

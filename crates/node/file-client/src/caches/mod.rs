@@ -8,7 +8,6 @@
 //! | module | contents |
 //! |---|---|
 //! | [`opens`] | open files |
-//! | [`query_cache`] | access checks and absent extended attributes |
 //! | [`mount_paths`] | the paths to the node's own directories |
 //! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
 //! | [`births`] | birth times |
@@ -32,7 +31,6 @@ pub mod mount_paths;
 pub mod opens;
 pub mod own_listings;
 pub mod prefetch;
-pub mod query_cache;
 pub mod shown;
 pub mod touched;
 pub mod written;
@@ -57,18 +55,15 @@ use self::holdings::Holdings;
 use self::listing::Listing;
 use self::opens::OpenFileCache;
 use self::prefetch::{HomeResource, PrefetchCache};
-use self::query_cache::{InodeQuery, QueryCache};
 use self::touched::{DataChange, Modifications};
 use self::written::WrittenData;
 use crate::attribute_changes::AcceptedOwners;
+use crate::inodes::answers::{CAPABILITIES, InodeQuery};
 use crate::inodes::{Cause, InodeEvent, Inodes, Validity};
 
 /// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
 /// are treated as just changed or read.
 const CHANGED_MAX: Limit = Limit::new(1 << 14, 2);
-
-/// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
-pub const CAPABILITIES: &[u8] = b"security.capability";
 
 /// Records when guests last accessed each inode, in logical time ([`Caches::changes`]). Attributes requested
 /// from home before that time may be stale. One instance tracks modifications and another tracks reads.
@@ -115,7 +110,6 @@ pub struct Caches {
     pub opens: OpenFileCache,
     /// The cached files of `/sys` and `/proc`. Their sizes are meaningless, so their reads must bypass the page cache.
     pub generated: HashSet<u64>,
-    pub answers: QueryCache,
     pub prefetched: PrefetchCache,
     pub inodes: Inodes,
     pub written: WrittenData,
@@ -241,10 +235,15 @@ impl Caches {
             let _ = self.prefetched.hold_listing(after.inode, Listing::empty());
         }
         if after.flags & NO_CAPABILITIES != 0 {
-            let asked = self.answers.now();
-            let question = InodeQuery::Extended(CAPABILITIES.into());
-            self.answers.learn(after.inode, question, Errno::ENODATA, asked);
+            self.deny_capabilities(after.inode);
         }
+    }
+
+    /// Records that a file has no capabilities.
+    pub fn deny_capabilities(&mut self, inode: u64) {
+        let query = InodeQuery::Extended(CAPABILITIES.into());
+        self.inodes
+            .apply(inode, InodeEvent::Answered(query, Errno::ENODATA));
     }
 
     pub fn learn_birth(&mut self, inode: u64, birth: Option<StatxTime>) {
@@ -350,14 +349,8 @@ impl Caches {
                 self.written.forget(inode);
             }
         }
-        if cause == Everything {
-            self.answers.forget_all();
-        }
         if cause == Foreign {
             self.shown.note_foreign_change(inode);
-        }
-        if matches!(cause, Foreign | Forgotten) {
-            self.answers.forget(inode);
         }
         if cause == Forgotten {
             self.shown.forget(inode);

@@ -15,10 +15,11 @@ use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Limit};
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::births;
 use super::listing::Listing;
 use super::opens::OpenKey;
-use super::{births, query_cache};
 use crate::inodes::Cause;
+use crate::inodes::answers::InodeQuery;
 use crate::request::Request;
 
 /// Maximum number of prefetched replies.
@@ -58,7 +59,7 @@ pub enum PrefetchKey {
         directory: bool,
     },
     /// An access check or extended attribute lookup on an inode.
-    Query(u64, query_cache::InodeQuery),
+    Query(u64, InodeQuery),
     /// A request for all entries of the directory with this inode.
     Names(u64),
 }
@@ -85,10 +86,10 @@ impl PrefetchKey {
             prefetch::PrefetchedRequest::Status { inode } => Self::Status(inode),
             prefetch::PrefetchedRequest::Attributes { inode } => Self::Attributes(inode),
             prefetch::PrefetchedRequest::Access { inode, mask } => {
-                Self::Query(inode, query_cache::InodeQuery::Access(mask))
+                Self::Query(inode, InodeQuery::Access(mask))
             }
             prefetch::PrefetchedRequest::Xattr { inode, name } => {
-                Self::Query(inode, query_cache::InodeQuery::Extended(name.into()))
+                Self::Query(inode, InodeQuery::Extended(name.into()))
             }
         }
     }
@@ -112,7 +113,7 @@ impl PrefetchKey {
                 executes: way.flags & OPEN_FOR_EXECUTION != 0,
                 directory: way.directory,
             }),
-            _ => query_cache::InodeQuery::of(request).map(|question| Self::Query(inode, question)),
+            _ => InodeQuery::of(request).map(|question| Self::Query(inode, question)),
         }
     }
 

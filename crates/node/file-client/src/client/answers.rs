@@ -16,7 +16,7 @@ use crate::attribute_changes::is_idle_truncation;
 use crate::caches::births;
 use crate::caches::effects::note_entry;
 use crate::caches::holdings::{Record, is_ordinary};
-use crate::caches::query_cache::InodeQuery;
+use crate::inodes::answers::InodeQuery;
 use crate::request::data_reply;
 
 /// A directory that is never a lock. pytest tries to make it for each module.
@@ -191,7 +191,7 @@ impl Client {
     pub(super) fn answer_query(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let query = InodeQuery::of(&exchange.request);
         let query = query.filter(|_| self.has_service_credentials(&exchange.request.header))?;
-        exchange.fail(self.caches.answers.get(exchange.inode(), &query)?)
+        exchange.fail(self.inode(exchange.inode()).answer(&query)?)
     }
 
     pub(super) fn skip_idle_truncation(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

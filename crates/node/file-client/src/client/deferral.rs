@@ -48,7 +48,7 @@ use afield_link::deferred::{
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
 use afield_link::shortcuts::Shortcut;
-use afield_linux::{Errno, Limit, Pid, Timer};
+use afield_linux::{Limit, Pid, Timer};
 use zerocopy::IntoBytes;
 
 use super::predictions::Bases;
@@ -56,9 +56,8 @@ use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
 use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
-use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
-use crate::caches::{CAPABILITIES, Caches, births};
+use crate::caches::{Caches, births};
 use crate::dates::Date;
 use crate::inodes::{Cause, InodeEvent, Validity};
 use crate::request::{Request, encode};
@@ -256,10 +255,7 @@ impl Deferral<'_, '_> {
             None => entry.entry_valid = 0,
         }
 
-        let caches = &mut self.client.caches;
-
-        let (query, generation) = (InodeQuery::Extended(CAPABILITIES.into()), caches.answers.now());
-        caches.answers.learn(inode, query, Errno::ENODATA, generation);
+        self.client.caches.deny_capabilities(inode);
         Some([entry.as_bytes(), self.open_reply(inode, flags, true).as_bytes()].concat())
     }
 
@@ -564,7 +560,6 @@ impl Deferral<'_, '_> {
         self.client.drop_handles(inode);
         let caches = &mut self.client.caches;
         caches.holdings.edit(inode, |held| *held = attributes);
-        caches.answers.invalidate_for(Opcode::SetAttributes, inode);
         if attributes.mode & libc::S_IFMT != libc::S_IFDIR {
             self.client.assume(inode, &attributes, Validity::Size);
         }

@@ -5,16 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use afield_abi::fuse::{Attributes, Opcode, ROOT_INODE, RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_abi::fuse::{Attributes, ROOT_INODE, RequestHeader, WriteReply, WriteRequest, write_flag};
 use afield_linux::Pid;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::stages::Exchange;
 use super::{Client, HomeReply};
-use crate::caches::CAPABILITIES;
 use crate::caches::effects::{ReplyEffect, reply_effect};
-use crate::caches::query_cache::InodeQuery;
 use crate::inodes::Cause;
+use crate::inodes::answers::{CAPABILITIES, InodeQuery};
 use crate::request::{Request, data_reply, encode};
 use crate::write_behind::WriteCompletion;
 
@@ -67,7 +66,7 @@ impl Client {
     pub fn misses_capabilities(&self, request: &Request<'_>) -> bool {
         InodeQuery::of(request).is_some_and(|query| {
             matches!(&query, InodeQuery::Extended(name) if **name == *CAPABILITIES)
-                && self.caches.answers.get(request.header.inode, &query).is_none()
+                && self.inode(request.header.inode).answer(&query).is_none()
         })
     }
 
@@ -107,7 +106,6 @@ impl Client {
         self.touch(&sent.touched);
         self.dates
             .choose(None, (self.caches.changes, write.size as usize), self.now);
-        self.caches.answers.invalidate_for(Opcode::Write, header.inode);
         self.caches.written.forget(header.inode);
 
         let reply = WriteReply {

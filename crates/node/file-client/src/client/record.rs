@@ -72,7 +72,6 @@ impl Client {
         }
 
         self.touch(&sent.touched);
-        self.caches.answers.invalidate_for(sent.opcode, inode);
         if is_reading(sent.opcode) && !sent.is_prefetched {
             self.caches.read(inode);
         }
@@ -94,7 +93,9 @@ impl Client {
         if let ReplyEffect::Answer(query, asked) = &sent.effect {
             let is_vouched = |after: &&PostOpAttributes| after.inode == inode && after.flags & WRITABLE != 0;
             let lasts = !query.checks_write_access() || reply.error == 0 && fresh.iter().any(is_vouched);
-            if lasts && !passing && self.caches.kernel_cache.is_watched(inode) {
+            // Home sends no invalidation for a concurrent change by a guest.
+            let is_current = !passing && *asked == self.caches.inodes.generation();
+            if lasts && is_current && self.caches.kernel_cache.is_watched(inode) {
                 // An empty list has no body, or one with the size 0.
                 let is_empty = reply.bytes[size_of::<ReplyHeader>()..]
                     .iter()
@@ -103,7 +104,7 @@ impl Client {
                     (Opcode::ListExtended, 0) if is_empty => Errno::ENODATA,
                     (_, error) => Errno::from_raw(error.saturating_neg()),
                 };
-                self.caches.answers.learn(inode, query.clone(), errno, *asked);
+                self.apply(inode, InodeEvent::Answered(query.clone(), errno));
             }
             return invalidations;
         }

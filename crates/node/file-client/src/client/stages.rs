@@ -10,9 +10,9 @@ use afield_linux::{Errno, Pid};
 
 use super::{Caller, Client, Event, Question, RequestContext};
 use crate::caches::effects::{ReplyEffect, reply_effect};
-use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
 use crate::inodes::Cause;
+use crate::inodes::answers::InodeQuery;
 use crate::locks::directory_lock;
 use crate::request::{Request, data_reply, error_reply};
 use crate::table::{Forwarded, Purpose};
@@ -288,7 +288,7 @@ impl Client {
         let (header, opcode) = (request.header, request.opcode);
         let is_like_service = self.has_service_credentials(&header);
         let effect = match InodeQuery::of(request).filter(|_| is_like_service) {
-            Some(query) => ReplyEffect::Answer(query, self.caches.answers.now()),
+            Some(query) => ReplyEffect::Answer(query, self.caches.inodes.generation()),
             None => reply_effect(request),
         };
 
@@ -300,7 +300,6 @@ impl Client {
             _ => None,
         };
         closed.into_iter().for_each(|inode| self.drop_handles(inode));
-        self.caches.answers.invalidate_for(opcode, header.inode);
 
         let touched = match self.end_of_append(request) {
             Some(end) => Modifications::one(header.inode, Cause::Written(end)),

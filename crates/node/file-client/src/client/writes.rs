@@ -179,7 +179,6 @@ impl Client {
         }
 
         self.drop_handles(inode);
-        self.caches.answers.invalidate_for(exchange.request.opcode, inode);
         let touched = Modifications::one(inode, Cause::SetAttributes);
         let bases = self.bases(&touched);
         self.touch(&touched);

@@ -12,7 +12,8 @@ use super::stages::{Exchange, Step};
 use super::{Caller, Client, RequestContext};
 use crate::caches::holdings::ACCESS_ACL;
 use crate::caches::prefetch::PrefetchKey;
-use crate::caches::query_cache::InodeQuery;
+use crate::inodes::InodeEvent;
+use crate::inodes::answers::InodeQuery;
 use crate::request::{Request, encode};
 
 /// Returns the permissions for which an ACL stands, if it has only the entries for the owner, the group and others.
@@ -38,7 +39,7 @@ impl Client {
         if self.caches.holdings.lacks_xattr(inode, name) {
             return Some(Errno::ENODATA);
         }
-        if let Some(errno) = self.caches.answers.get(inode, &query) {
+        if let Some(errno) = self.inode(inode).answer(&query) {
             return Some(errno);
         }
 
@@ -48,8 +49,7 @@ impl Client {
             .take(&PrefetchKey::Query(inode, query.clone()))?
             .err()?;
         self.count_prefetched();
-        let generation = self.caches.answers.now();
-        self.caches.answers.learn(inode, query, errno, generation);
+        self.apply(inode, InodeEvent::Answered(query, errno));
         Some(errno)
     }
 

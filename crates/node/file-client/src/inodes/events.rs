@@ -3,8 +3,10 @@
 use std::time::Instant;
 
 use afield_abi::fuse::{Attributes, StatxTime};
+use afield_linux::Errno;
 
 use super::Validity;
+use super::answers::InodeQuery;
 
 #[derive(Debug, Clone)]
 pub enum InodeEvent<'a> {
@@ -24,6 +26,7 @@ pub enum InodeEvent<'a> {
     Awaited,
     Born(StatxTime),
     Target(&'a [u8]),
+    Answered(InodeQuery, Errno),
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

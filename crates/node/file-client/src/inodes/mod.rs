@@ -2,6 +2,7 @@
 //!
 //! A record changes only by an [`InodeEvent`], and ends when the kernel forgets the inode.
 
+pub mod answers;
 mod events;
 mod record;
 #[cfg(test)]
@@ -34,6 +35,8 @@ pub struct Inodes {
     usage: Usage,
     /// The records that have had an event since the last [`Cause::Unknown`]. That can precede each `unlink`, so it skips the others.
     recent: HashSet<u64>,
+    /// Advances whenever a guest changes any inode's permissions. An answer that was requested before that may be stale.
+    generation: u64,
     /// Keeps attributes from expiring while home is away.
     pub is_ageless: bool,
 }
@@ -49,9 +52,17 @@ impl Inodes {
             .attributes(least, (!self.is_ageless).then_some(now))
     }
 
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
     /// Applies an event to the record of `inode`. A [`Cause`] concerns other caches too, so it comes through
     /// [`Caches::invalidate`](crate::caches::Caches::invalidate).
     pub fn apply(&mut self, inode: u64, event: InodeEvent<'_>) {
+        self.generation += u64::from(matches!(
+            event,
+            InodeEvent::Invalidated(Cause::SetAttributes | Cause::SetXattr)
+        ));
         let record = match event {
             InodeEvent::Invalidated(_) | InodeEvent::Read => self.records.get_mut(&inode),
             InodeEvent::Target(target) if self.usage.target_bytes + target.len() > TARGET_BYTES_MAX.get() => {

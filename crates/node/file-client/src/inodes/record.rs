@@ -7,12 +7,17 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, StatxTime};
 use afield_link::deferred::ASSIGNED;
+use afield_linux::{Errno, Limit};
 
+use super::answers::InodeQuery;
 use super::{Cause, InodeEvent};
 
 /// How long the node caches a file's attributes. This bounds how late guests see the daily update of
 /// an access time under `relatime`, which home does not report.
 pub const LIFETIME: Duration = Duration::from_secs(50 * 60);
+
+/// Maximum number of access check and extended attribute results cached per inode.
+pub const ANSWERS_MAX: Limit = Limit::new(8, 1);
 
 /// How much of an inode's attributes is accurate, from least to most.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +61,7 @@ pub struct Record {
     /// The kernel requests this once per file even if it has valid attributes, and some programs query it for every file.
     birth: Option<StatxTime>,
     target: Option<Box<[u8]>>,
+    answers: Vec<(InodeQuery, Errno)>,
 }
 
 impl Record {
@@ -86,8 +92,13 @@ impl Record {
         self.target.as_deref()
     }
 
+    /// Returns the result of an access check or extended attribute lookup: an errno, or zero for success.
+    pub fn answer(&self, query: &InodeQuery) -> Option<Errno> {
+        self.answers.iter().find(|it| it.0 == *query).map(|it| it.1)
+    }
+
     pub(super) fn usage(&self) -> Usage {
-        let is_cached = self.validity != Validity::Stale || self.birth.is_some();
+        let is_cached = self.validity != Validity::Stale || self.birth.is_some() || !self.answers.is_empty();
         Usage {
             cached: is_cached.into(),
             target_bytes: self.target().map_or(0, <[u8]>::len),
@@ -97,7 +108,7 @@ impl Record {
     pub(super) fn is_vacant(&self) -> bool {
         #[rustfmt::skip]
         let Self {
-            attributes: _, validity: _, expires_at: _, holes: _, birth: _,
+            attributes: _, validity: _, expires_at: _, holes: _, birth: _, answers: _,
             target,
         } = self;
         self.usage().cached == 0 && target.is_none()
@@ -132,7 +143,14 @@ impl Record {
             }
             InodeEvent::Born(time) => self.birth = Some(time),
             InodeEvent::Target(target) => self.target = Some(target.into()),
-            InodeEvent::Evicted => (self.validity, self.birth) = Default::default(),
+            InodeEvent::Answered(query, errno) => {
+                if query.is_cacheable_result(errno) {
+                    self.answers.retain(|(known, _)| *known != query);
+                    self.answers.push((query, errno));
+                    self.answers.truncate(ANSWERS_MAX.get());
+                }
+            }
+            InodeEvent::Evicted => (self.validity, self.birth, self.answers) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
     }
@@ -155,6 +173,7 @@ impl Record {
             attributes,
             validity,
             target,
+            answers,
             // These go with the validity.
             expires_at: _,
             holes: _,
@@ -164,15 +183,15 @@ impl Record {
 
         // The highest validity that remains, and what is dropped.
         #[rustfmt::skip]
-        let (most, of_target) = match cause {
-            Written(_) =>                   (Size,  KEEP),
-            Entry(_) | Linked | Unlinked => (Stale, KEEP),
-            Modified | Unknown | Failed =>  (Stale, KEEP),
-            SetAttributes =>                (Stale, KEEP),
-            SetXattr =>                     (Stale, KEEP),
-            ForeignEntry(_) =>              (Stale, KEEP),
-            Foreign =>                      (Stale, DROP),
-            Everything =>                   (Stale, DROP),
+        let (most, of_target, of_access, of_xattrs) = match cause {
+            Written(_) =>                   (Size,  KEEP, KEEP, KEEP),
+            Entry(_) | Linked | Unlinked => (Stale, KEEP, KEEP, KEEP),
+            Modified | Unknown | Failed =>  (Stale, KEEP, KEEP, KEEP),
+            SetAttributes =>                (Stale, KEEP, DROP, KEEP),
+            SetXattr =>                     (Stale, KEEP, DROP, DROP),
+            ForeignEntry(_) =>              (Stale, KEEP, KEEP, KEEP),
+            Foreign =>                      (Stale, DROP, DROP, DROP),
+            Everything =>                   (Stale, DROP, DROP, DROP),
             Forgotten => return *self = Self::default(),
         };
 
@@ -181,5 +200,9 @@ impl Record {
             attributes.size = attributes.size.max(end);
         }
         target.take_if(|_| of_target);
+        answers.retain(|(query, _)| match query {
+            InodeQuery::Access(_) => !of_access,
+            InodeQuery::Extended(_) => !of_xattrs,
+        });
     }
 }

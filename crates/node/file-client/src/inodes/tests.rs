@@ -1,6 +1,8 @@
 use afield_abi::fuse::ATTRIBUTES_ATIME_STABLE;
+use afield_linux::Errno;
 
-use super::record::LIFETIME;
+use super::answers::InodeQuery;
+use super::record::{ANSWERS_MAX, LIFETIME};
 use super::*;
 
 fn reply(inodes: &mut Inodes, inode: u64, flags: u32, now: Instant) {
@@ -63,6 +65,50 @@ fn a_scan_that_does_not_quite_fit_mostly_hits() {
 
     assert_eq!(scan(), 0);
     assert!((0..3).all(|_| scan() > most / 2));
+}
+
+fn absent(name: &str) -> InodeQuery {
+    InodeQuery::Extended(name.as_bytes().into())
+}
+
+#[test]
+fn a_change_drops_the_related_answers() {
+    let (readable, label) = (InodeQuery::Access(4), absent("user.a"));
+    let (denied, missing) = (Some(Errno::EACCES), Some(Errno::ENODATA));
+    for (cause, left, races) in [
+        (Cause::Written(1), [denied, missing], false),
+        (Cause::SetAttributes, [None, missing], true),
+        (Cause::SetXattr, [None, None], true),
+        (Cause::Foreign, [None, None], false),
+        (Cause::Everything, [None, None], false),
+    ] {
+        let mut inodes = Inodes::default();
+        for inode in [7, 8] {
+            inodes.apply(inode, InodeEvent::Answered(readable.clone(), Errno::EACCES));
+            inodes.apply(inode, InodeEvent::Answered(label.clone(), Errno::ENODATA));
+        }
+        inodes.apply(7, InodeEvent::Invalidated(cause));
+
+        let answers = |inode| [&readable, &label].map(|query| inodes.get(inode).answer(query));
+        assert_eq!((answers(7), answers(8)), (left, [denied, missing]), "{cause:?}");
+        assert_eq!(inodes.generation() > 0, races, "{cause:?}");
+    }
+}
+
+#[test]
+fn only_stable_answers_are_cached() {
+    let mut inodes = Inodes::default();
+    inodes.apply(7, InodeEvent::Answered(InodeQuery::Access(4), Errno::EIO));
+    inodes.apply(7, InodeEvent::Answered(absent("user.a"), Errno::SUCCESS));
+    inodes.apply(7, InodeEvent::Answered(absent("user.a"), Errno::ERANGE));
+    assert!(inodes.records.is_empty());
+
+    let queries = Vec::from_iter((0..20).map(|number| absent(&format!("user.{number}"))));
+    for query in &queries {
+        inodes.apply(7, InodeEvent::Answered(query.clone(), Errno::ENODATA));
+    }
+    let cached = queries.iter().filter_map(|query| inodes.get(7).answer(query));
+    assert_eq!(cached.count(), ANSWERS_MAX.get());
 }
 
 #[test]
