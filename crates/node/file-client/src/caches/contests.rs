@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 use afield_fuse_device::tables::HashMap;
 use afield_linux::{Limit, Pid};
 
-use super::eviction::make_room;
-
 /// How long a name stays contested after another process has changed it.
 const CONTEST_DURATION: Duration = Duration::from_secs(10);
 
@@ -51,7 +49,10 @@ impl Contests {
     }
 
     fn insert(&mut self, (directory, name): (u64, &[u8]), job: Pid, is_news: bool, now: Instant) {
-        make_room(&mut self.0, directory, DIRECTORIES_MAX.get());
+        if self.0.len() >= DIRECTORIES_MAX.get() && !self.0.contains_key(&directory) {
+            // The order of iteration is random.
+            self.0.extract_if(|_, _| true).next();
+        }
         let new = || Directory {
             job,
             names: HashMap::default(),

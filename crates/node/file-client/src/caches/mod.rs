@@ -14,7 +14,7 @@
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
-//! | [`shown`], [`own_listings`] | the attributes and listings of those that the node has made up |
+//! | [`own_listings`] | the listings of those that the node has made up |
 //! | [`contests`] | the names in those that other processes change too |
 //! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
@@ -22,7 +22,6 @@
 pub mod births;
 pub mod contests;
 pub mod effects;
-mod eviction;
 pub mod fixed_entries;
 pub mod holdings;
 pub mod link_sources;
@@ -31,7 +30,6 @@ pub mod mount_paths;
 pub mod opens;
 pub mod own_listings;
 pub mod prefetch;
-pub mod shown;
 pub mod touched;
 pub mod written;
 
@@ -114,7 +112,6 @@ pub struct Caches {
     pub inodes: Inodes,
     pub written: WrittenData,
     pub holdings: Holdings,
-    pub shown: shown::ShownAttributes,
     pub own_listings: own_listings::OwnListings,
     pub contests: contests::Contests,
     pub sources: link_sources::LinkSources,
@@ -210,9 +207,6 @@ impl Caches {
     }
 
     fn settle(&mut self, inode: u64, attributes: &Attributes, lasting: bool, (changes, now): (u64, Instant)) {
-        if lasting && self.shown.has(inode) {
-            self.shown.review(inode, &births::basic_status(attributes));
-        }
         let event = match lasting {
             true => InodeEvent::Replied(attributes, self.is_read(inode, attributes, changes), now),
             false => InodeEvent::Outdated,
@@ -312,7 +306,7 @@ impl Caches {
     /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile. Nor may it cache those of
     /// which a job has seen a prediction.
     pub fn expire_if_stale(&self, entry: &mut EntryReply, changes: u64) {
-        if !self.is_fresh(entry.inode, changes) || self.shown.has(entry.inode) {
+        if !self.is_fresh(entry.inode, changes) || self.inodes.get(entry.inode).shown().is_some() {
             (entry.attributes_valid, entry.attributes_valid_nanoseconds) = (0, 0);
         }
     }
@@ -349,11 +343,7 @@ impl Caches {
                 self.written.forget(inode);
             }
         }
-        if cause == Foreign {
-            self.shown.note_foreign_change(inode);
-        }
         if cause == Forgotten {
-            self.shown.forget(inode);
             self.own_listings.forget(inode);
             self.generated.remove(&inode);
             self.holdings.remove(inode);

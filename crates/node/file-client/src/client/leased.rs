@@ -15,7 +15,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
-use crate::inodes::Validity;
+use crate::inodes::{InodeEvent, Validity};
 use crate::lock_leases::{BUSY_PAUSE, DENIED_PAUSE, Lease, Usage};
 use crate::locks::flock;
 use crate::request::encode;
@@ -223,7 +223,7 @@ impl Client {
         self.track(exchange);
         let changed: Vec<_> = exchange.forwarded.take()?.touched.inodes().collect();
         if has(libc::O_TRUNC) {
-            self.caches.shown.forget(inode);
+            self.apply(inode, InodeEvent::Restamped);
             self.dates.choose(None, (self.caches.changes, 0), now);
             self.announce(true);
         }

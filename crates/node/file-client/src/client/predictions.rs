@@ -21,9 +21,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::Client;
 use super::answers::answer_attributes;
 use super::stages::{Exchange, Step};
-use crate::caches::births::{self, basic_status};
+use crate::caches::births;
 use crate::caches::holdings::Holder;
-use crate::caches::shown::Shown;
 use crate::caches::touched::{DataChange, Modifications};
 use crate::dates::{Date, Times};
 use crate::inodes::{InodeEvent, Validity};
@@ -105,15 +104,6 @@ fn file_after(
         .then_some(after)
 }
 
-fn as_shown(attributes: Attributes, shown: &Shown) -> Attributes {
-    Attributes {
-        size: shown.status.size,
-        ctime: shown.status.ctime.seconds as u64,
-        ctime_nanoseconds: shown.status.ctime.nanoseconds,
-        ..attributes
-    }
-}
-
 /// The kernel passes a file handle only when it validates its pages or needs the size.
 fn needs_only_size(request: &Request<'_>) -> bool {
     let has_handle = |record: GetAttributesRequest| record.flags & GET_HANDLE != 0;
@@ -162,7 +152,7 @@ impl Client {
     pub(super) fn forget_shown(&mut self, opcode: Opcode, touched: &Modifications) {
         for inode in touched.inodes() {
             if opcode != Opcode::Open || touched.data != DataChange::None {
-                self.caches.shown.forget(inode);
+                self.apply(inode, InodeEvent::Restamped);
             }
         }
     }
@@ -289,7 +279,11 @@ impl Client {
         let (inode, caches, now) = (exchange.inode(), &mut self.caches, self.now);
         if needs_only_size(&exchange.request) {
             let attributes = caches.inodes.attributes(inode, Validity::Size, now);
-            return answer_attributes(exchange, attributes.filter(|_| caches.shown.has(inode))?, 0);
+            return answer_attributes(
+                exchange,
+                attributes.filter(|_| caches.inodes.get(inode).shown().is_some())?,
+                0,
+            );
         }
 
         let job = exchange.context.caller.map_or(Pid::NONE, |caller| caller.job);
@@ -301,7 +295,7 @@ impl Client {
                 .is_some(),
         );
         let is_usable = match is_real {
-            true => caches.shown.has(inode),
+            true => caches.inodes.get(inode).shown().is_some(),
             false => attributes.inode & ASSIGNED == 0 && caches.holdings.holds(inode, job),
         };
         let is_statx = exchange.request.opcode == Opcode::Statx;
@@ -313,13 +307,11 @@ impl Client {
             return None;
         }
 
-        let status = basic_status(&attributes);
-        match caches.shown.review(inode, &status) {
-            Some(shown) if shown.job == job => attributes = as_shown(attributes, &shown),
-            _ if is_real => {}
-            _ => caches.shown.insert(inode, job, status),
+        if let Some(shown) = caches.inodes.get(inode).shown() {
+            shown.uphold(job, &mut attributes);
         }
         if !is_real {
+            caches.inodes.apply(inode, InodeEvent::Shown(job));
             self.dates.hit(is_wanted);
             (inode & ASSIGNED != 0).then(|| self.spares.hit());
         }
@@ -356,18 +348,18 @@ impl Client {
 
     /// Keeps the `body` of home's reply from contradicting a prediction that the caller's job has seen.
     pub(super) fn uphold_shown(&self, sent: &Forwarded, body: &mut [u8]) -> Option<()> {
-        let shown = Some(&self.caches.shown).filter(|shown| shown.has(sent.inode))?;
-        let is_callers = |shown: &Shown| sent.creator.is_some_and(|creator| creator.job == shown.job);
+        let shown = self.inode(sent.inode).shown()?;
+        let job = sent.creator.map_or(Pid::NONE, |creator| creator.job);
         if sent.opcode == Opcode::GetAttributes {
             let (reply, _) = AttributesReply::mut_from_prefix(body).ok()?;
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
-            let shown = shown.get(sent.inode, &basic_status(&reply.attributes));
-            reply.attributes = as_shown(reply.attributes, &shown.filter(is_callers)?);
+            shown.uphold(job, &mut reply.attributes);
         } else if sent.opcode == Opcode::Statx {
             let (reply, _) = StatxReply::mut_from_prefix(body).ok()?;
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
-            let Shown { status, .. } = shown.get(sent.inode, &reply.statx).filter(is_callers)?;
-            (reply.statx.size, reply.statx.ctime) = (status.size, status.ctime);
+            if job == shown.job && shown.describes(&reply.statx) {
+                (reply.statx.size, reply.statx.ctime) = (shown.status.size, shown.status.ctime);
+            }
         }
         Some(())
     }

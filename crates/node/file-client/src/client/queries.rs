@@ -8,6 +8,7 @@ use afield_fuse_device::owners::Owner;
 use super::Client;
 use crate::caches::effects::ReplyEffect;
 use crate::caches::opens::{ExclusiveHandle, LOCAL};
+use crate::inodes::InodeEvent;
 use crate::table::Forwarded;
 
 impl Client {
@@ -133,7 +134,7 @@ impl Client {
 
     /// Forgets the watches of earlier guests, and the predictions that they have seen. Call when none of them is left.
     pub fn forget_watches(&mut self) {
-        self.caches.shown.forget_all();
+        self.caches.inodes.apply_to_all(&InodeEvent::Restamped);
         self.dates.has_watches = false;
         self.caches.opens.keep_again();
     }

@@ -66,7 +66,7 @@ impl Client {
         };
         let attributes = self.current(inode)?;
         self.real_owner(connection_of(unique), attributes.inode)?;
-        let is_special = self.caches.shown.has(inode) || proc_sizes::applies(&attributes);
+        let is_special = self.inode(inode).shown().is_some() || proc_sizes::applies(&attributes);
         if is_special || !self.uses(shortcut) || self.is_ahead_of_kernel() {
             return None;
         }
@@ -155,7 +155,7 @@ impl Client {
         if !is_plain
             || !block_size.is_power_of_two()
             || inode == ROOT_INODE
-            || self.caches.shown.has(inode)
+            || self.inode(inode).shown().is_some()
             || self.mount_entries.contains_key(&inode)
         {
             return None;

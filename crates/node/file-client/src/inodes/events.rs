@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use afield_abi::fuse::{Attributes, StatxTime};
-use afield_linux::Errno;
+use afield_linux::{Errno, Pid};
 
 use super::Validity;
 use super::answers::InodeQuery;
@@ -27,6 +27,10 @@ pub enum InodeEvent<'a> {
     Born(StatxTime),
     Target(&'a [u8]),
     Answered(InodeQuery, Errno),
+    /// This job has seen the predicted attributes.
+    Shown(Pid),
+    /// Jobs may see another ctime from now on, because a guest's change has succeeded or they have ended.
+    Restamped,
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

@@ -5,6 +5,7 @@
 pub mod answers;
 mod events;
 mod record;
+mod shown;
 #[cfg(test)]
 mod tests;
 

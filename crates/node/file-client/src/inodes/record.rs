@@ -10,7 +10,9 @@ use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Limit};
 
 use super::answers::InodeQuery;
+use super::shown::Shown;
 use super::{Cause, InodeEvent};
+use crate::basic_status;
 
 /// How long the node caches a file's attributes. This bounds how late guests see the daily update of
 /// an access time under `relatime`, which home does not report.
@@ -62,6 +64,7 @@ pub struct Record {
     birth: Option<StatxTime>,
     target: Option<Box<[u8]>>,
     answers: Vec<(InodeQuery, Errno)>,
+    shown: Option<Box<Shown>>,
 }
 
 impl Record {
@@ -97,6 +100,10 @@ impl Record {
         self.answers.iter().find(|it| it.0 == *query).map(|it| it.1)
     }
 
+    pub fn shown(&self) -> Option<&Shown> {
+        self.shown.as_deref()
+    }
+
     pub(super) fn usage(&self) -> Usage {
         let is_cached = self.validity != Validity::Stale || self.birth.is_some() || !self.answers.is_empty();
         Usage {
@@ -109,9 +116,9 @@ impl Record {
         #[rustfmt::skip]
         let Self {
             attributes: _, validity: _, expires_at: _, holes: _, birth: _, answers: _,
-            target,
+            target, shown,
         } = self;
-        self.usage().cached == 0 && target.is_none()
+        self.usage().cached == 0 && target.is_none() && shown.is_none()
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
@@ -124,6 +131,7 @@ impl Record {
                     _ => Validity::UntilInvalidated,
                 };
                 self.set_attributes(attributes, validity, now);
+                self.review_shown();
             }
             InodeEvent::Outdated => self.validity = Validity::Stale,
             InodeEvent::Assumed(attributes, validity, now) => self.set_attributes(attributes, validity, now),
@@ -150,6 +158,13 @@ impl Record {
                     self.answers.truncate(ANSWERS_MAX.get());
                 }
             }
+            InodeEvent::Shown(job) => {
+                self.review_shown();
+                if self.shown().is_none_or(|shown| shown.job != job) {
+                    self.shown = Some(Box::new(Shown::new(job, basic_status(&self.attributes))));
+                }
+            }
+            InodeEvent::Restamped => self.shown = None,
             InodeEvent::Evicted => (self.validity, self.birth, self.answers) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
@@ -159,6 +174,12 @@ impl Record {
         self.attributes = *attributes;
         self.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
         (self.validity, self.expires_at, self.holes) = (validity, Some(now + LIFETIME), 0);
+    }
+
+    /// Drops what a job has seen if the attributes differ from that by a change.
+    fn review_shown(&mut self) {
+        self.shown
+            .take_if(|shown| !shown.review(&basic_status(&self.attributes)));
     }
 
     /// Neither the pattern nor the table has a wildcard, so a new field or cause does not compile until it has a place here.
@@ -174,24 +195,27 @@ impl Record {
             validity,
             target,
             answers,
+            shown,
             // These go with the validity.
             expires_at: _,
             holes: _,
             // No change makes these wrong.
             birth: _,
         } = self;
+        // If the real ctime is unknown, a later one could pass for it.
+        let if_unreal = shown.as_ref().is_some_and(|shown| !shown.has_real_ctime());
 
         // The highest validity that remains, and what is dropped.
         #[rustfmt::skip]
-        let (most, of_target, of_access, of_xattrs) = match cause {
-            Written(_) =>                   (Size,  KEEP, KEEP, KEEP),
-            Entry(_) | Linked | Unlinked => (Stale, KEEP, KEEP, KEEP),
-            Modified | Unknown | Failed =>  (Stale, KEEP, KEEP, KEEP),
-            SetAttributes =>                (Stale, KEEP, DROP, KEEP),
-            SetXattr =>                     (Stale, KEEP, DROP, DROP),
-            ForeignEntry(_) =>              (Stale, KEEP, KEEP, KEEP),
-            Foreign =>                      (Stale, DROP, DROP, DROP),
-            Everything =>                   (Stale, DROP, DROP, DROP),
+        let (most, of_target, of_access, of_xattrs, of_shown) = match cause {
+            Written(_) =>                   (Size,  KEEP, KEEP, KEEP, KEEP),
+            Entry(_) | Linked | Unlinked => (Stale, KEEP, KEEP, KEEP, KEEP),
+            Modified | Unknown | Failed =>  (Stale, KEEP, KEEP, KEEP, KEEP),
+            SetAttributes =>                (Stale, KEEP, DROP, KEEP, KEEP),
+            SetXattr =>                     (Stale, KEEP, DROP, DROP, KEEP),
+            ForeignEntry(_) =>              (Stale, KEEP, KEEP, KEEP, KEEP),
+            Foreign =>                      (Stale, DROP, DROP, DROP, if_unreal),
+            Everything =>                   (Stale, DROP, DROP, DROP, KEEP),
             Forgotten => return *self = Self::default(),
         };
 
@@ -204,5 +228,6 @@ impl Record {
             InodeQuery::Access(_) => !of_access,
             InodeQuery::Extended(_) => !of_xattrs,
         });
+        shown.take_if(|_| of_shown);
     }
 }
