@@ -3,7 +3,7 @@
 //! The node asks for them only once a guest has had to wait for a new file's inode number, and for twice as many at each
 //! further wait. It returns them all when one is a second old, because a file keeps its spare's birth time.
 //!
-//! A spare inherits from its directory, so each [origin](crate::caches::holdings::Record::origin) has its own. The first few come with
+//! A spare inherits from its directory, so each [origin](crate::inodes::holding::Holding::origin) has its own. The first few come with
 //! the creation for which a job waits there anyway.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ const NOWHERE: u64 = 0;
 #[derive(Debug)]
 struct Spare {
     record: PostOpAttributes,
-    /// The [origin](crate::caches::holdings::Record::origin) of the directories in which it can be used.
+    /// The [origin](crate::inodes::holding::Holding::origin) of the directories in which it can be used.
     origin: u64,
     arrived: Instant,
 }

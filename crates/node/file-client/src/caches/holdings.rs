@@ -1,56 +1,36 @@
-//! Tracks the files and directories that guests hold or have created, and the other directories in which home expects a
-//! creation to succeed.
+//! Begins and ends the [holdings](Holding) of the files and directories that guests hold or have created, and of the other
+//! directories in which home expects a creation to succeed.
 //!
-//! A job holds the directories that home gives it, what it creates in them, and the older files there that it writes. A build step holds what it creates. A record
+//! A job holds the directories that home gives it, what it creates in them, and the older files there that it writes. A build step holds what it creates. A holding
 //! ends when home reports another process's change to the inode, and all end at a recall.
 
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{Attributes, Entries, Opcode, SetAttributesRequest, set_flag};
-use afield_fuse_device::kernel_cache::KernelCache;
+use afield_abi::fuse::{Attributes, Opcode, SetAttributesRequest, set_flag};
 use afield_fuse_device::tables::{HashMap, HashSet};
-use afield_link::deferred::{NAMES_MAX, is_metadata};
-use afield_link::invalidation::Change;
-use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, EXECUTES, HAS_ACLS, HAS_BIRTH_TIME, HELD, MOUNT, NO_XATTRS,
-    PostOpAttributes, field,
-};
-use afield_link::prefetch::ANY_XATTR;
+use afield_link::deferred::is_metadata;
+use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HELD, PostOpAttributes};
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Limit, Pid, Timer};
 
-use super::own_listings::Listed;
+use super::Caches;
 use super::touched::Modifications;
+use crate::inodes::InodeEvent;
+use crate::inodes::holding::{Held, Holder, Holding, HoldingEvent};
 use crate::request::Request;
 
 /// Duration of a lease to use space on a file system without waiting for home. Each creation renews it, as long as home
 /// reports ample free space.
 const LEASE_DURATION: Timer = Timer::new("space-leases", Duration::from_secs(2), Duration::ZERO);
 
-/// How long after the end of its lease a record is still used, for requests that need no space.
-const RECORD_DURATION: Duration = Duration::from_secs(30);
+/// How long after the end of its lease a holding is still used, for requests that need no space.
+const HOLDING_DURATION: Duration = Duration::from_secs(30);
 
-/// Maximum total number of inodes and names. The table is cleared on overflow.
-const RECORDS_MAX: Limit = Limit::new(1 << 18, 12);
+/// Maximum total number of inodes and names. All holdings end on overflow.
+const HELD_MAX: Limit = Limit::new(1 << 18, 12);
 
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
-
-/// The number of subdirectories for which a job waits in a directory that it has not made.
-const SUBDIRECTORY_WAITS: u8 = 4;
-
-pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
-
-/// The job or build step that may defer changes to an inode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holder {
-    /// The job with this first process. The inode is in a tree that the user has named.
-    Job(Pid),
-    /// The build step with this first process, which has created the inode.
-    Step(Pid),
-    /// A guest has created the inode, which does not make it private. The record is only a cache.
-    Nobody,
-}
 
 /// The possible holders of what a request creates.
 #[derive(Debug, Clone, Copy)]
@@ -59,106 +39,14 @@ pub struct Creator {
     pub step: Option<Pid>,
 }
 
-impl Creator {
-    /// Returns the creator of something that its job may not hold.
-    pub fn without_job(self) -> Self {
-        Self {
-            job: Pid::NONE,
-            ..self
-        }
-    }
-}
-
-/// A file, directory or symbolic link about which the node can predict home's replies.
-#[derive(Debug)]
-pub struct Record {
-    /// `None` for a directory whose entries are unknown.
-    pub holder: Option<Holder>,
-    /// The nearest directory at or above the inode that no job has created. Inodes with the same one are on the
-    /// same mount. Equal device numbers would not show that, because of bind mounts.
-    pub origin: u64,
-    /// Only the type, the permissions and the owner are current.
-    pub attributes: Attributes,
-    /// Whether the holder has made the inode.
-    pub is_new: bool,
-    /// The number of subdirectories that guests have waited for since the record began.
-    subdirectory_waits: u8,
-    /// Whether the file system stores times to the nanosecond. One that lacks birth times may not.
-    pub keeps_dates: bool,
-    /// With a `holder`, the names that this directory may have, each with what home has listed if it is unchanged since.
-    names: HashMap<Box<[u8]>, Option<Listed>>,
-    /// What home has listed as `.` and `..`.
-    dots: [Option<Listed>; 2],
-    /// Whether no name has changed since home has begun a listing. It buffers the entries.
-    expects_listing: bool,
-    /// Whether one of those may be absent, since a guest has waited for a change to it.
-    has_doubtful_name: bool,
-    /// Home's latest flags for this directory, or for the one in which the inode was created.
-    flags: u32,
-}
-
-impl Record {
-    /// Returns whether this directory is known to have no entry `name`.
-    pub fn lacks(&self, name: &[u8]) -> bool {
-        self.holder.is_some() && !self.names.contains_key(name)
-    }
-
-    /// Returns the entries that this directory may have, each with what home has listed.
-    pub fn entries(&self) -> impl Iterator<Item = (&[u8], Option<Listed>)> {
-        let dots = [&b"."[..], b".."].into_iter().zip(self.dots);
-        dots.chain(self.names.iter().map(|(name, listed)| (&**name, *listed)))
-    }
-
-    /// Returns whether this is no directory, or a directory that is known to be empty.
-    pub fn is_empty(&self) -> bool {
-        self.holder.is_some() && self.names.is_empty()
-    }
-
-    /// Returns whether this is a directory that is known to have an entry.
-    pub fn has_entries(&self) -> bool {
-        !self.names.is_empty() && !self.has_doubtful_name
-    }
-
-    /// Returns whether other processes are unlikely to make the same subdirectories here as the holder. Two runs of a tool
-    /// both make its few cache directories, but only one installer fills a directory with packages.
-    pub fn is_being_filled(&self) -> bool {
-        self.is_new || self.subdirectory_waits >= SUBDIRECTORY_WAITS
-    }
-
-    /// Returns home's [number](MOUNT) for the mount, if it has one.
-    pub fn mount(&self) -> Option<u8> {
-        Some(field(self.flags, MOUNT)).filter(|mount| *mount != 0)
-    }
-
-    /// Returns whether the mode alone decides if this may be executed, or searched.
-    pub fn executes_by_mode(&self) -> bool {
-        self.kind() == libc::S_IFDIR || self.is_delegated() && self.flags & EXECUTES != 0
-    }
-
-    pub fn is_held(&self) -> bool {
-        matches!(self.holder, Some(Holder::Job(_) | Holder::Step(_)))
-    }
-
-    fn is_delegated(&self) -> bool {
-        matches!(self.holder, Some(Holder::Job(_)))
-    }
-
-    pub fn kind(&self) -> u32 {
-        self.attributes.mode & libc::S_IFMT
-    }
-}
-
-/// The records, by inode ID.
+/// The state that all holdings share.
 #[derive(Debug, Default)]
 pub struct Holdings {
-    inodes: HashMap<u64, Record>,
     /// By origin, the time until which guests may use space without waiting for home.
     leases: HashMap<u64, Instant>,
     /// The pairs of origins between which a link or a rename has succeeded, the lower first.
     joined: HashSet<[u64; 2]>,
-    /// Total number of names in the records.
-    names: usize,
-    /// Whether any record may have a [`Holder::Job`].
+    /// Whether any holding may have a [`Holder::Job`].
     has_delegations: bool,
     /// The logical time of the last recall. Home has taken back what it gives in reply to an earlier request.
     recalled_at: u64,
@@ -166,23 +54,27 @@ pub struct Holdings {
     pub is_out_of_order: bool,
 }
 
-impl Holdings {
-    /// Returns the record of `inode`, unless it has expired.
-    pub fn recent(&self, inode: u64, now: Instant) -> Option<&Record> {
-        let record = self.inodes.get(&inode)?;
-        (now < *self.leases.get(&record.origin)? + RECORD_DURATION).then_some(record)
+impl Caches {
+    /// Returns the holding of `inode`, however long ago guests have used it.
+    pub fn holding(&self, inode: u64) -> Option<Held<'_>> {
+        self.inodes.get(inode).held()
     }
 
-    /// Returns the record of `inode` if guests may use space on its file system.
-    pub fn leased(&self, inode: u64, now: Instant) -> Option<&Record> {
-        let record = self.inodes.get(&inode)?;
-        (now < *self.leases.get(&record.origin)?).then_some(record)
+    /// Returns the holding of `inode`, unless it has expired.
+    pub fn recent(&self, inode: u64, now: Instant) -> Option<Held<'_>> {
+        let held = self.holding(inode)?;
+        (now < *self.holdings.leases.get(&held.origin)? + HOLDING_DURATION).then_some(held)
     }
 
-    /// Returns the record of `inode` if `holder` holds it.
-    pub fn own(&self, inode: u64, holder: Holder, now: Instant) -> Option<&Record> {
-        self.recent(inode, now)
-            .filter(|record| record.holder == Some(holder))
+    /// Returns the holding of `inode` if guests may use space on its file system.
+    pub fn leased(&self, inode: u64, now: Instant) -> Option<Held<'_>> {
+        let held = self.holding(inode)?;
+        (now < *self.holdings.leases.get(&held.origin)?).then_some(held)
+    }
+
+    /// Returns the holding of `inode` if `holder` has that.
+    pub fn own(&self, inode: u64, holder: Holder, now: Instant) -> Option<Held<'_>> {
+        self.recent(inode, now).filter(|it| it.holder == Some(holder))
     }
 
     /// Returns the role in which `creator` changes `inode`, or the entries of that directory.
@@ -195,235 +87,121 @@ impl Holdings {
 
     /// Returns whether `job` holds `inode`, however long ago it has used it.
     pub fn holds(&self, inode: u64, job: Pid) -> bool {
-        self.inodes
-            .get(&inode)
-            .is_some_and(|record| record.holder == Some(Holder::Job(job)))
+        self.job_of(inode) == Some(job)
     }
 
     /// Returns the job that holds `inode`.
     pub fn job_of(&self, inode: u64) -> Option<Pid> {
-        match self.inodes.get(&inode)?.holder? {
+        match self.holding(inode)?.holder? {
             Holder::Job(job) => Some(job),
             _ => None,
         }
     }
 
-    /// Returns the [origin](Record::origin) that `directory` has, or gets when a job begins to hold it.
+    /// Returns the [origin](Holding::origin) that `directory` has, or gets when a job begins to hold it.
     pub fn origin(&self, directory: u64) -> u64 {
-        self.inodes.get(&directory).map_or(directory, |it| it.origin)
+        self.holding(directory).map_or(directory, |it| it.origin)
     }
 
-    /// Adds the record of an inode that a guest has created in `parent`. A directory must still be empty.
-    pub fn insert_new(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: Attributes) {
-        let (origin, flags) = self
-            .inodes
-            .get(&parent)
-            .map_or((parent, 0), |it| (it.origin, it.flags));
-        self.insert(inode, (Some(holder), origin), attributes);
-        self.set_flags(inode, flags);
-        self.set_new(inode);
+    /// Begins the holding of an inode that a guest has created in `parent`. A directory must still be empty.
+    pub fn hold_new(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: &Attributes) {
+        let flags = self.holding(parent).map_or(0, |it| it.flags);
+        let mut holding = Holding::new(Some(holder), self.origin(parent));
+        holding.is_new = true;
+        self.begin_holding(inode, holding, attributes);
+        self.update_holding(inode, HoldingEvent::Flags(flags));
     }
 
-    /// Adds the record of an older file in `parent`, which `holder` holds. Its extended attributes are unknown.
-    pub fn adopt(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: Attributes) {
-        if let Some(&Record {
-            origin, keeps_dates, ..
-        }) = self.inodes.get(&parent)
-        {
-            self.insert(inode, (Some(holder), origin), attributes);
-            self.inodes
-                .entry(inode)
-                .and_modify(|record| record.keeps_dates = keeps_dates);
+    /// Begins the holding of an older file in `parent`, which `holder` holds. Its extended attributes are unknown.
+    pub fn adopt(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: &Attributes) {
+        let mut holding = Holding::new(Some(holder), self.origin(parent));
+        holding.keeps_dates = self.holding(parent).is_some_and(|it| it.keeps_dates);
+        self.begin_holding(inode, holding, attributes);
+    }
+
+    fn begin_holding(&mut self, inode: u64, holding: Box<Holding>, attributes: &Attributes) {
+        self.limit_holdings();
+        self.holdings.has_delegations |= matches!(holding.holder, Some(Holder::Job(_)));
+        self.inodes.apply(inode, InodeEvent::Held(holding, attributes));
+    }
+
+    /// Applies `event` to the holding of `inode`, if there is one.
+    pub fn update_holding(&mut self, inode: u64, event: HoldingEvent<'_>) {
+        if matches!(event, HoldingEvent::Added(_) | HoldingEvent::Doubted(_)) {
+            self.limit_holdings();
         }
+        self.inodes.apply(inode, InodeEvent::Holding(event));
     }
 
-    fn set_new(&mut self, inode: u64) {
-        self.inodes.entry(inode).and_modify(|record| record.is_new = true);
-    }
-
-    fn set_flags(&mut self, inode: u64, flags: u32) {
-        if let Some(record) = self.inodes.get_mut(&inode) {
-            record.flags = flags;
-            record.keeps_dates = flags & HAS_BIRTH_TIME != 0 && record.mount().is_some();
-        }
-    }
-
-    /// Returns whether a job has created the file `inode` without the extended attribute `name`. Setting any ends its record.
-    pub fn lacks_xattr(&self, inode: u64, name: &[u8]) -> bool {
-        let flag = match name {
-            ACCESS_ACL => HAS_ACLS,
-            _ if name == ANY_XATTR.to_bytes() => NO_XATTRS,
-            _ => return false,
-        };
-        let record = self.inodes.get(&inode);
-        record.is_some_and(|record| record.kind() == libc::S_IFREG && record.flags & flag != 0)
-    }
-
-    fn insert(&mut self, inode: u64, (holder, origin): (Option<Holder>, u64), attributes: Attributes) {
-        self.remove(inode);
-        self.limit();
-        let record = Record {
-            holder,
-            origin,
-            attributes: Attributes {
-                flags: 0,
-                ..attributes
-            },
-            is_new: false,
-            subdirectory_waits: 0,
-            keeps_dates: false,
-            names: HashMap::default(),
-            dots: [None; 2],
-            expects_listing: false,
-            has_doubtful_name: false,
-            flags: 0,
-        };
-        self.has_delegations |= record.is_delegated();
-        self.inodes.insert(inode, record);
+    pub fn end_holding(&mut self, inode: u64) {
+        self.inodes.apply(inode, InodeEvent::Released);
     }
 
     fn origins(&self, inodes: [u64; 2]) -> Option<[u64; 2]> {
-        let (one, other) = (
-            self.inodes.get(&inodes[0])?.origin,
-            self.inodes.get(&inodes[1])?.origin,
-        );
+        let (one, other) = (self.holding(inodes[0])?.origin, self.holding(inodes[1])?.origin);
         Some([one.min(other), one.max(other)])
     }
 
     /// Returns whether two inodes are known to be on one mount.
     pub fn is_one_mount(&self, inodes: [u64; 2]) -> bool {
-        let [one, other] =
-            inodes.map(|inode| self.inodes.get(&inode).filter(|it| it.is_delegated())?.mount());
-        one.is_some() && one == other
-            || (self.origins(inodes)).is_some_and(|pair| pair[0] == pair[1] || self.joined.contains(&pair))
+        let [one, other] = inodes.map(|inode| self.holding(inode).filter(Held::is_delegated)?.mount());
+        let is_joined = |pair: [u64; 2]| pair[0] == pair[1] || self.holdings.joined.contains(&pair);
+        one.is_some() && one == other || self.origins(inodes).is_some_and(is_joined)
     }
 
     /// Records that home has linked or moved a file from one of these inodes to the other.
     pub fn join(&mut self, inodes: [u64; 2]) {
-        self.limit();
-        self.joined
-            .extend(self.origins(inodes).filter(|pair| pair[0] != pair[1]));
+        self.limit_holdings();
+        let pair = self.origins(inodes).filter(|pair| pair[0] != pair[1]);
+        self.holdings.joined.extend(pair);
     }
 
-    /// Edits the attributes in the record of `inode`, if there is one.
-    pub fn edit(&mut self, inode: u64, edit: impl FnOnce(&mut Attributes)) {
-        if let Some(record) = self.inodes.get_mut(&inode) {
-            edit(&mut record.attributes);
+    pub(super) fn end_holdings(&mut self) {
+        let all = &mut self.holdings;
+        (all.leases, all.joined, all.has_delegations) = Default::default();
+        self.inodes.apply_to_all(&InodeEvent::Released);
+    }
+
+    fn limit_holdings(&mut self) {
+        let Holdings { leases, joined, .. } = &self.holdings;
+        if self.inodes.usage().held + leases.len() + joined.len() >= HELD_MAX.get() {
+            self.end_holdings();
         }
     }
 
-    /// Records that a guest is changing `name` in `directory`.
-    pub fn set_name(&mut self, directory: u64, name: &[u8], may_exist: bool) {
-        self.limit();
-        let Some(record) = self.inodes.get_mut(&directory).filter(|it| it.holder.is_some()) else {
-            return;
-        };
-
-        record.expects_listing = false;
-        match may_exist {
-            true => self.names += usize::from(record.names.insert(name.into(), None).is_none()),
-            false => self.names -= usize::from(record.names.remove(name).is_some()),
-        }
-        if record.names.len() > NAMES_MAX {
-            self.remove(directory);
-        }
-    }
-
-    /// Records that home is about to list `directory` from its start.
-    pub fn expect_listing(&mut self, directory: u64) {
-        self.inodes
-            .entry(directory)
-            .and_modify(|record| record.expects_listing = true);
-    }
-
-    /// Records a part of that listing.
-    pub fn learn_listing(&mut self, directory: u64, entries: Entries<'_>) {
-        let Some(record) = self.inodes.get_mut(&directory).filter(|it| it.expects_listing) else {
-            return;
-        };
-
-        for entry in entries {
-            let known = match entry.name {
-                b"." => record.dots.first_mut(),
-                b".." => record.dots.last_mut(),
-                name => record.names.get_mut(name),
-            };
-            if let Some(known) = known {
-                let (number, kind) = (entry.record.directory.inode, entry.record.directory.kind);
-                *known = Some(Listed { number, kind });
-            }
-        }
-    }
-
-    /// Records that `inode` may have another `..`.
-    pub fn moved(&mut self, inode: u64) {
-        if let Some(record) = self.inodes.get_mut(&inode) {
-            (record.dots, record.expects_listing) = ([None; 2], false);
-        }
-    }
-
-    pub fn remove(&mut self, inode: u64) {
-        self.names -= self.inodes.remove(&inode).map_or(0, |record| record.names.len());
-    }
-
-    fn clear(&mut self) {
-        (
-            self.inodes,
-            self.leases,
-            self.joined,
-            self.names,
-            self.has_delegations,
-        ) = Default::default();
-    }
-
-    fn limit(&mut self) {
-        if self.inodes.len() + self.leases.len() + self.joined.len() + self.names >= RECORDS_MAX.get() {
-            self.clear();
-        }
-    }
-
-    /// Gives everything up at the logical time `now`.
-    pub fn recall(&mut self, now: u64) {
-        self.recalled_at = now;
-        self.clear();
+    /// Gives everything up, including what home gives in reply to the requests so far.
+    pub fn recall(&mut self) {
+        self.holdings.recalled_at = self.changes;
+        self.end_holdings();
     }
 
     /// Returns whether a request may move held directories out of the tree that the user has named.
     fn may_leave_tree(&self, touched: &Modifications) -> bool {
-        let is_inside = |(directory, name): &(u64, Box<[u8]>)| {
-            self.inodes.get(directory).is_some_and(Record::is_delegated) && !is_metadata(name)
-        };
-        let is_file = |inode| {
-            self.inodes
-                .get(&inode)
-                .is_some_and(|it| it.kind() != libc::S_IFDIR)
-        };
+        let is_inside =
+            |(directory, name): &(u64, Box<[u8]>)| self.job_of(*directory).is_some() && !is_metadata(name);
+        let is_file = |inode| self.holding(inode).is_some_and(|it| it.kind() != libc::S_IFDIR);
         let is_rename = touched.names().len() == 2;
-        self.has_delegations
+        self.holdings.has_delegations
             && is_rename
             && !touched.names().iter().all(is_inside)
             && !touched.targets().all(is_file)
     }
 
-    /// Drops what a request may change whose outcome the guest waits for. Call when it is sent, at the logical time `now`.
-    pub fn sent(&mut self, request: &Request<'_>, touched: &Modifications, now: u64) {
+    /// Ends the holdings that a request may change whose outcome the guest waits for. Call when it is sent.
+    pub fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         use Opcode::*;
         if touched.is_all() || self.may_leave_tree(touched) {
-            self.recall(now);
+            self.recall();
         }
         for (directory, name) in touched.names() {
-            self.set_name(*directory, name, true);
-            self.inodes
-                .entry(*directory)
-                .and_modify(|it| it.has_doubtful_name = true);
+            self.update_holding(*directory, HoldingEvent::Doubted(name));
         }
 
         let rights = set_flag::MODE | set_flag::UID | set_flag::GID;
         // Programs try `rmdir` before they empty a directory, so that counts only if it succeeds. They also try to
         // rename another over it.
         let is_held = |inode| {
-            self.inodes
-                .get(&inode)
+            self.holding(inode)
                 .is_some_and(|it| it.is_delegated() && it.kind() == libc::S_IFDIR)
         };
         let is_harmless = match request.opcode {
@@ -437,7 +215,7 @@ impl Holdings {
             ),
         };
         if !is_harmless {
-            touched.targets().for_each(|inode| self.remove(inode));
+            touched.targets().for_each(|inode| self.end_holding(inode));
         }
     }
 
@@ -450,7 +228,7 @@ impl Holdings {
         names: Vec<Box<[u8]>>,
         (sent_at, now): (u64, Instant),
     ) {
-        let creator = creator.filter(|_| sent_at >= self.recalled_at);
+        let creator = creator.filter(|_| sent_at >= self.holdings.recalled_at);
         let given = fresh.iter().find(|after| after.flags & HELD != 0);
         if let Some((given, Creator { job, .. })) = given.zip(creator.filter(|it| it.job != Pid::NONE)) {
             self.hold(given, &names, job, now);
@@ -467,19 +245,19 @@ impl Holdings {
         let Some((new, holder)) = fresh.iter().find(|after| after.inode != directory).zip(holder) else {
             return;
         };
-        if let (MakeDirectory, Some(parent)) = (opcode, self.inodes.get_mut(&directory)) {
-            parent.subdirectory_waits = parent.subdirectory_waits.saturating_add(1);
+        if opcode == MakeDirectory {
+            self.update_holding(directory, HoldingEvent::Subdirectory);
         }
         match opcode {
             // A file that is not empty was there before.
             Create if new.attributes.size == 0 => {
-                self.insert_new((directory, new.inode), holder, new.attributes)
+                self.hold_new((directory, new.inode), holder, &new.attributes)
             }
             Link => self.join([directory, new.inode]),
-            SymbolicLink => self.insert_new((directory, new.inode), holder, new.attributes),
-            MakeDirectory if new.flags & HELD != 0 => self.set_new(new.inode),
+            SymbolicLink => self.hold_new((directory, new.inode), holder, &new.attributes),
+            MakeDirectory if new.flags & HELD != 0 => self.update_holding(new.inode, HoldingEvent::Made),
             MakeDirectory if is_usable(new) => {
-                self.insert_new((directory, new.inode), holder, new.attributes);
+                self.hold_new((directory, new.inode), holder, &new.attributes);
                 self.update_lease(new, now);
             }
             _ => {}
@@ -489,10 +267,13 @@ impl Holdings {
     fn hold(&mut self, given: &PostOpAttributes, names: &[Box<[u8]>], job: Pid, now: Instant) {
         let directory = given.inode;
         let origin = self.origin(directory);
-        self.insert(directory, (Some(Holder::Job(job)), origin), given.attributes);
-        self.set_flags(directory, given.flags);
-        self.leases.insert(origin, now + LEASE_DURATION.get());
-        names.iter().for_each(|name| self.set_name(directory, name, true));
+        let holding = Holding::new(Some(Holder::Job(job)), origin);
+        self.begin_holding(directory, holding, &given.attributes);
+        self.update_holding(directory, HoldingEvent::Flags(given.flags));
+        self.holdings.leases.insert(origin, now + LEASE_DURATION.get());
+        for name in names {
+            self.update_holding(directory, HoldingEvent::Added(name));
+        }
     }
 
     /// Adds a further directory that home gives `job` because of a request that was sent at the logical time `sent_at`.
@@ -503,7 +284,7 @@ impl Holdings {
         job: Pid,
         (sent_at, now): (u64, Instant),
     ) {
-        if sent_at >= self.recalled_at && !self.holds(given.inode, job) {
+        if sent_at >= self.holdings.recalled_at && !self.holds(given.inode, job) {
             self.hold(given, names, job, now);
         }
     }
@@ -512,42 +293,25 @@ impl Holdings {
     pub fn update_lease(&mut self, directory: &PostOpAttributes, now: Instant) {
         const LEASED: u32 = DEFERRABLE | ENTRIES_WATCHED;
         let inode = directory.inode;
-        let origin = self.inodes.get(&inode).map(|record| record.origin);
+        let origin = self.holding(inode).map(|it| it.origin);
         match directory.flags & LEASED {
-            LEASED if self.is_out_of_order => {}
+            LEASED if self.holdings.is_out_of_order => {}
             LEASED => {
                 if origin.is_none() {
-                    self.insert(inode, (None, inode), directory.attributes);
+                    self.begin_holding(inode, Holding::new(None, inode), &directory.attributes);
                 }
-                self.set_flags(inode, directory.flags);
-                self.leases
+                self.update_holding(inode, HoldingEvent::Flags(directory.flags));
+                self.holdings
+                    .leases
                     .insert(origin.unwrap_or(inode), now + LEASE_DURATION.get());
             }
             _ => {
                 // The file system may be filling up.
-                if let Some(until) = origin.and_then(|origin| self.leases.get_mut(&origin)) {
+                if let Some(until) = origin.and_then(|origin| self.holdings.leases.get_mut(&origin)) {
                     *until = now.min(*until);
                 }
-                self.remove(inode);
+                self.end_holding(inode);
             }
-        }
-    }
-
-    /// Applies another process's change. Call before `cache` reflects it.
-    pub fn changed(&mut self, change: &Change<'_>, cache: &KernelCache) {
-        match *change {
-            Change::Everything => self.clear(),
-            Change::Name { directory, name } => {
-                // Home reports a directory's removal only as a change to its name.
-                cache
-                    .cached_entry(directory, name)
-                    .inspect(|inode| self.remove(*inode));
-                // In any other directory, home checks each name when it creates it, so a busy one keeps its lease.
-                if self.inodes.get(&directory).is_some_and(|it| it.holder.is_some()) {
-                    self.remove(directory);
-                }
-            }
-            Change::Attributes { inode } | Change::Contents { inode } => self.remove(inode),
         }
     }
 }

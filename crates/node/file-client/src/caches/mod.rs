@@ -247,7 +247,6 @@ impl Caches {
     /// Replaces the placeholder for a new file's inode number, whatever guests have done to the file since.
     pub fn identify(&mut self, after: &PostOpAttributes) {
         let (inode, number) = (after.inode, after.attributes.inode);
-        self.holdings.edit(inode, |attributes| attributes.inode = number);
         self.inodes.apply(inode, InodeEvent::Identified(number));
         if self.kernel_cache.is_known(inode) {
             self.learn_birth(after.inode, births::in_post_op(after));
@@ -313,10 +312,17 @@ impl Caches {
 
     /// Drops what another process's `change` makes stale. Returns what home must release.
     pub fn report(&mut self, change: Change<'_>) -> Vec<HomeResource> {
-        self.holdings.changed(&change, &self.kernel_cache);
         let (inode, cause) = match change {
-            Change::Everything => (None, Cause::Everything),
-            Change::Name { directory, name } => (Some(directory), Cause::ForeignEntry(name)),
+            Change::Everything => {
+                self.end_holdings();
+                (None, Cause::Everything)
+            }
+            Change::Name { directory, name } => {
+                // Home reports a directory's removal only as a change to its name.
+                let child = self.kernel_cache.cached_entry(directory, name);
+                child.inspect(|child| self.end_holding(*child));
+                (Some(directory), Cause::ForeignEntry(name))
+            }
             Change::Attributes { inode } | Change::Contents { inode } => (Some(inode), Cause::Foreign),
         };
         self.changes += 1;
@@ -346,7 +352,6 @@ impl Caches {
         if cause == Forgotten {
             self.own_listings.forget(inode);
             self.generated.remove(&inode);
-            self.holdings.remove(inode);
         }
         self.inodes.apply(inode, InodeEvent::Invalidated(cause));
         self.fixed_entries.changed(inode, cause);

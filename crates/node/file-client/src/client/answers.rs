@@ -15,7 +15,7 @@ use super::{CallKind, Caller, Client, Question, proc_sizes};
 use crate::attribute_changes::is_idle_truncation;
 use crate::caches::births;
 use crate::caches::effects::note_entry;
-use crate::caches::holdings::{Record, is_ordinary};
+use crate::caches::holdings::is_ordinary;
 use crate::inodes::answers::InodeQuery;
 use crate::request::data_reply;
 
@@ -53,19 +53,19 @@ impl Client {
             entry_valid: FOREVER_SECONDS,
             ..EntryReply::default()
         };
-        let (parent, known) = (
-            caches.holdings.recent(directory, now),
-            caches.kernel_cache.lasting_entry(directory, name),
-        );
-        if parent.is_some_and(|parent| parent.lacks(name) || known == Some(0)) {
+        let known = caches.kernel_cache.lasting_entry(directory, name);
+        if caches
+            .recent(directory, now)
+            .is_some_and(|parent| parent.lacks(name) || known == Some(0))
+        {
             note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
             return exchange.answer(entry.as_bytes());
         }
 
         // This may be the check with which an exclusive creation fails, which is for home to decide.
         entry.inode = known?;
-        let is_held = |record: Option<&Record>| record.is_some_and(Record::is_held);
-        if !is_held(parent) && !is_held(caches.holdings.recent(entry.inode, now)) {
+        let is_held = |inode| caches.recent(inode, now).is_some_and(|it| it.is_held());
+        if !is_held(directory) && !is_held(entry.inode) {
             return None;
         }
         entry.attributes = self.known(entry.inode).filter(|it| !is_directory(it))?;
@@ -88,7 +88,7 @@ impl Client {
     pub(super) fn look_up_existing(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
         let entry = self.caches.kernel_cache.lasting_entry(directory, name);
-        let holds = |(inode, caller): (u64, Caller)| self.caches.holdings.holds(inode, caller.job);
+        let holds = |(inode, caller): (u64, Caller)| self.caches.holds(inode, caller.job);
         let is_no_lock = name == BYTECODE_CACHE && entry.is_some()
             || entry.zip(self.deferring_caller(exchange)).is_some_and(holds);
         if !is_no_lock {

@@ -27,7 +27,7 @@ impl Client {
                 _ => {}
             }
             if let Change::Name { directory, name } = change {
-                let holder = self.caches.holdings.job_of(directory);
+                let holder = self.caches.job_of(directory);
                 self.caches
                     .contests
                     .note_rival((directory, name), holder, self.now);

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | create with `O_TRUNC` | yes | if it holds the directory |
 //! | any other creation | no | the same, unless the guest could read a file that another process has just made |
-//! | `mkdir` | no | if it [is filling](Record::is_being_filled) the directory |
+//! | `mkdir` | no | if it [is filling](Held::is_being_filled) the directory |
 //! | `link` | no | the same, and the file is held or a [link source](afield_link::deferred::LinkSource) |
 //! | mode, owner, times | if it has created the file | if it holds the file |
 //! | `open` for writing, `ftruncate` | no | the same, unless it may be a running program |
@@ -55,10 +55,11 @@ use super::predictions::Bases;
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
-use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
+use crate::caches::holdings::{is_ordinary, is_usable};
 use crate::caches::touched::Modifications;
 use crate::caches::{Caches, births};
 use crate::dates::Date;
+use crate::inodes::holding::{Held, Holder, HoldingEvent};
 use crate::inodes::{Cause, InodeEvent, Validity};
 use crate::request::{Request, encode};
 use crate::spares::Order;
@@ -113,8 +114,8 @@ impl Deferral<'_, '_> {
         matches!(self.holder, Holder::Job(_))
     }
 
-    fn held(&self, inode: u64) -> Option<&Record> {
-        self.client.caches.holdings.own(inode, self.holder, self.now)
+    fn held(&self, inode: u64) -> Option<Held<'_>> {
+        self.client.caches.own(inode, self.holder, self.now)
     }
 
     fn has_made(&self, inode: u64) -> bool {
@@ -133,7 +134,7 @@ impl Deferral<'_, '_> {
     }
 
     /// Returns the record of `directory`, if home will accept `name` in it.
-    fn accepts(&self, directory: u64, name: &[u8]) -> Option<&Record> {
+    fn accepts(&self, directory: u64, name: &[u8]) -> Option<Held<'_>> {
         let caches = &self.client.caches;
         // Home can report the removal of a directory only while the node has cached its name.
         let is_named = !caches.kernel_cache.parents(directory).is_empty();
@@ -145,13 +146,12 @@ impl Deferral<'_, '_> {
         };
         let is_allowed = is_ordinary(name) && !is_reserved(name);
         caches
-            .holdings
             .leased(directory, self.now)
             .filter(|_| is_named && is_allowed)
     }
 
     /// Returns the record of the request's directory if the job holds that, and `name` is free there.
-    fn owns_name(&self, name: &[u8]) -> Option<&Record> {
+    fn owns_name(&self, name: &[u8]) -> Option<Held<'_>> {
         let directory = self.header.inode;
         let is_absent = self.client.caches.kernel_cache.lasting_entry(directory, name) == Some(0);
         let record = self.held(directory).and(self.accepts(directory, name))?;
@@ -159,7 +159,7 @@ impl Deferral<'_, '_> {
     }
 
     /// Returns the attributes of a new inode with this mode in the directory `parent`.
-    fn new_attributes(&self, parent: &Record, mode: u32) -> Attributes {
+    fn new_attributes(&self, parent: Held<'_>, mode: u32) -> Attributes {
         Attributes {
             inode: assigned_id(&self.header),
             mode,
@@ -181,10 +181,8 @@ impl Deferral<'_, '_> {
         let (directory, inode) = (self.header.inode, assigned_id(&self.header));
         self.client.assume(inode, &attributes, Validity::Size);
         let caches = &mut self.client.caches;
-        caches.holdings.set_name(directory, name, true);
-        caches
-            .holdings
-            .insert_new((directory, inode), self.holder, attributes);
+        caches.update_holding(directory, HoldingEvent::Added(name));
+        caches.hold_new((directory, inode), self.holder, &attributes);
 
         let mut entry = EntryReply {
             inode,
@@ -278,7 +276,7 @@ impl Deferral<'_, '_> {
         let (is_executed, flags) = (flags & OPEN_FOR_EXECUTION != 0, flags as i32);
         let Attributes { mode, uid, .. } = self
             .held(inode)
-            .and(self.client.caches.holdings.leased(inode, self.now))?
+            .and(self.client.caches.leased(inode, self.now))?
             .attributes;
         let is_allowed = mode & (libc::S_IFMT | 0o7600) == libc::S_IFREG | 0o600 && uid == self.header.uid;
         let may_be_running = mode & 0o111 != 0 && self.may_be_elf(inode);
@@ -368,8 +366,7 @@ impl Deferral<'_, '_> {
             .or_else(|| prefetched().filter(|_| !self.client.gate.is_behind()))
             .filter(|it| (1..LINKS_MAX).contains(&it.links))?;
         let mount = self.owns_name(name)?.mount();
-        let is_held =
-            self.held(inode).is_some() && self.client.caches.holdings.is_one_mount([inode, directory]);
+        let is_held = self.held(inode).is_some() && self.client.caches.is_one_mount([inode, directory]);
         if attributes.uid != self.header.uid || !is_held && !self.is_source(inode, mount?) {
             return None;
         }
@@ -385,7 +382,7 @@ impl Deferral<'_, '_> {
         attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
         self.client.assume(inode, &attributes, Validity::Size);
         let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
-        caches.holdings.set_name(directory, name, true);
+        caches.update_holding(directory, HoldingEvent::Added(name));
         let is_cached = caches.kernel_cache.linked((directory, name), inode, connection);
         let entry = EntryReply {
             inode,
@@ -404,7 +401,7 @@ impl Deferral<'_, '_> {
     fn own_entry(&self, directory: u64, name: &[u8]) -> Option<(u64, bool)> {
         let caches = &self.client.caches;
         let inode = caches.kernel_cache.lasting_entry(directory, name)?;
-        let holds_directory = caches.holdings.recent(directory, self.now)?.holder == Some(self.holder);
+        let holds_directory = caches.recent(directory, self.now)?.holder == Some(self.holder);
         let mode = match self.held(inode) {
             Some(record) => record.attributes.mode,
             None => {
@@ -434,7 +431,7 @@ impl Deferral<'_, '_> {
                 attributes.links -= 1;
                 self.client.assume(inode, &attributes, Validity::Size);
             }
-            None => self.client.caches.holdings.remove(inode),
+            None => self.client.caches.end_holding(inode),
         }
     }
 
@@ -451,7 +448,7 @@ impl Deferral<'_, '_> {
 
     fn set_absent(&mut self, directory: u64, name: &[u8]) {
         let caches = &mut self.client.caches;
-        caches.holdings.set_name(directory, name, false);
+        caches.update_holding(directory, HoldingEvent::Removed(name));
         if !caches.kernel_cache.cache_entry(directory, name, 0) {
             caches.kernel_cache.removed(directory, name);
         }
@@ -505,11 +502,11 @@ impl Deferral<'_, '_> {
             // A directory or a flag makes the result depend on whether another process takes the name first.
             false => flags == 0 && !is_directory,
         };
-        let is_same_mount = self.accepts(to, new).is_some() && caches.holdings.is_one_mount([from, to]);
+        let is_same_mount = self.accepts(to, new).is_some() && caches.is_one_mount([from, to]);
         // Any other directory may lack write permission, or be in a lower layer of overlayfs.
         let may_move = !is_directory
             || self.held(inode).is_some_and(|record| record.origin != inode)
-                && self.held(to).is_some_and(Record::is_being_filled);
+                && self.held(to).is_some_and(|it| it.is_being_filled());
         if !is_certain || !is_same_mount || !may_move {
             return None;
         }
@@ -525,8 +522,8 @@ impl Deferral<'_, '_> {
         replaced.inspect(|other| self.unlinked(*other, before));
         let caches = &mut self.client.caches;
         caches.kernel_cache.moved((from, old), (to, new), false);
-        caches.holdings.set_name(to, new, true);
-        caches.holdings.moved(inode);
+        caches.update_holding(to, HoldingEvent::Added(new));
+        caches.update_holding(inode, HoldingEvent::Moved);
         moved.inspect(|attributes| self.client.assume(inode, attributes, Validity::Size));
         self.set_absent(from, old);
         Some(Vec::new())
@@ -558,11 +555,14 @@ impl Deferral<'_, '_> {
 
         self.commit(None)?;
         self.client.drop_handles(inode);
-        let caches = &mut self.client.caches;
-        caches.holdings.edit(inode, |held| *held = attributes);
-        if attributes.mode & libc::S_IFMT != libc::S_IFDIR {
-            self.client.assume(inode, &attributes, Validity::Size);
-        }
+        // A directory's attributes are from its holding, so their size may be wrong.
+        let is_directory = attributes.mode & libc::S_IFMT == libc::S_IFDIR;
+        let validity = if is_directory {
+            Validity::Stale
+        } else {
+            Validity::Size
+        };
+        self.client.assume(inode, &attributes, validity);
 
         let reply = AttributesReply {
             attributes,
@@ -712,7 +712,6 @@ impl Client {
     fn is_token(&self, inode: u64, holder: Holder) -> bool {
         let is_own = self
             .caches
-            .holdings
             .own(inode, holder, self.now)
             .is_some_and(|record| record.is_new);
         let attributes = self.known(inode);
@@ -792,12 +791,12 @@ impl Client {
             if request.created == Some(inode) {
                 caches.identify(&after);
                 if after.attributes.mode & libc::S_IFMT == libc::S_IFDIR && !is_usable(&after) {
-                    caches.holdings.remove(inode);
+                    caches.end_holding(inode);
                 }
                 // Guests may have filled it since.
                 after.flags &= !EMPTY;
             } else if request.parent == Some(inode) {
-                caches.holdings.update_lease(&after, now);
+                caches.update_lease(&after, now);
             }
             if !passing && caches.is_fresh(inode, request.changes) {
                 caches.cache_post_op(&after, (request.changes, now));

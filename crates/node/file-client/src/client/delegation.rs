@@ -14,8 +14,8 @@ use super::answers::answer_attributes;
 use super::stages::{Exchange, Step};
 use super::{Caller, Client};
 use crate::caches::births;
-use crate::caches::holdings::Holder;
 use crate::inodes::Validity;
+use crate::inodes::holding::Holder;
 use crate::request::Request;
 use crate::table::{Forwarded, is_output};
 
@@ -32,7 +32,7 @@ impl Client {
     /// Returns the role in which the caller may defer a request, if any.
     pub(super) fn holder(&self, exchange: &Exchange<'_, '_>) -> Option<Holder> {
         let creator = self.deferring_caller(exchange)?.creator();
-        match self.caches.holdings.role(exchange.inode(), creator) {
+        match self.caches.role(exchange.inode(), creator) {
             // A database's journal is as private as a build step's files.
             Holder::Nobody => self.is_for_journal(exchange).then_some(Holder::Step(creator.job)),
             holder => Some(holder),
@@ -42,7 +42,7 @@ impl Client {
     /// Answers an `access` that the mode of a held or new file decides.
     pub(super) fn access_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         self.deferring_caller(exchange)?;
-        let record = self.caches.holdings.recent(exchange.inode(), self.now);
+        let record = self.caches.recent(exchange.inode(), self.now);
         let record = record.filter(|record| record.holder.is_some())?;
         let known = if record.executes_by_mode() { 0o7 } else { 0o6 };
         let AccessRequest { mask, .. } = exchange.request.record().ok()?;
@@ -90,15 +90,13 @@ impl Client {
     /// Lets `job` hold an older file, if it holds the directory.
     pub(super) fn adopt(&mut self, (directory, inode): (u64, u64), job: Pid) -> Option<()> {
         let holder = Holder::Job(job);
-        self.caches.holdings.own(directory, holder, self.now)?;
+        self.caches.own(directory, holder, self.now)?;
 
         // Another name may be outside the tree.
         let attributes = self.known(inode);
         let attributes = attributes.filter(|it| it.links == 1 && it.mode & libc::S_IFMT == libc::S_IFREG)?;
-        if !self.caches.holdings.holds(inode, job)
-            && !self.table.in_flight().any(|other| other.may_disturb(inode))
-        {
-            self.caches.holdings.adopt((directory, inode), holder, attributes);
+        if !self.caches.holds(inode, job) && !self.table.in_flight().any(|other| other.may_disturb(inode)) {
+            self.caches.adopt((directory, inode), holder, &attributes);
         }
         Some(())
     }
@@ -106,20 +104,20 @@ impl Client {
     /// Returns the bits with which a request that waits for home asks to hold files. Any that changes a name or opens a file for
     /// writing asks for its directory. A creation may also ask for spare inodes, since further ones are likely.
     pub(super) fn holding_bits(&self, request: &Request<'_>, job: Pid) -> u16 {
-        let holdings = &self.caches.holdings;
+        let caches = &self.caches;
         if request.opcode.changes_names() {
             let (directory, bit) = (request.header.inode, |is_set, bit| if is_set { bit } else { 0 });
             let wants_spares = matches!(request.opcode, Opcode::Create | Opcode::MakeDirectory)
                 && self.uses(Shortcut::SpareInodes)
-                && self.spares.wants_first(holdings.origin(directory));
+                && self.spares.wants_first(caches.origin(directory));
             return HOLDS
-                | bit(!holdings.holds(directory, job), WANTS_DIRECTORY)
+                | bit(!caches.holds(directory, job), WANTS_DIRECTORY)
                 | bit(wants_spares, WANTS_SPARES);
         }
 
         // Only creations renew a lease.
         let is_usable =
-            |directory| holdings.holds(directory, job) && holdings.leased(directory, self.now).is_some();
+            |directory| caches.holds(directory, job) && caches.leased(directory, self.now).is_some();
         match self.opened_for_writing(request) {
             Some((directory, _)) if !is_usable(directory) => HOLDS | WANTS_DIRECTORY,
             _ => 0,
@@ -140,7 +138,7 @@ impl Client {
             return None;
         }
 
-        self.caches.holdings.job_of(inode)?;
+        self.caches.job_of(inode)?;
         let size = self.known(inode)?.size;
         let is_certain = size == write.offset
             && !self
@@ -155,7 +153,7 @@ impl Client {
         let holder = self.holder(exchange).filter(|it| matches!(it, Holder::Job(_)))?;
         let (directory, name, caches) = (exchange.inode(), exchange.request.name().ok()?, &self.caches);
         let [parent, child] = [directory, caches.kernel_cache.lasting_entry(directory, name)?]
-            .map(|inode| caches.holdings.own(inode, holder, self.now));
+            .map(|inode| caches.own(inode, holder, self.now));
 
         // A mount point would get `EBUSY`.
         let is_certain = parent?.mount()? == child?.mount()?
@@ -182,7 +180,8 @@ impl Client {
                 .in_flight()
                 .any(|other| !std::ptr::eq(other, request) && other.may_disturb(given.inode));
         if let Some(creator) = request.creator.filter(|_| is_current) {
-            (self.caches.holdings).hold_ahead(given, &all.names, creator.job, (request.sent_at, self.now));
+            self.caches
+                .hold_ahead(given, &all.names, creator.job, (request.sent_at, self.now));
         }
         Ok(())
     }
@@ -218,7 +217,7 @@ impl Client {
 
     pub(super) fn return_files(&mut self) {
         self.caches.changes += 1;
-        self.caches.holdings.recall(self.caches.changes);
+        self.caches.recall();
         self.give_back(Delegation::Files);
     }
 

@@ -15,10 +15,10 @@ use zerocopy::FromBytes;
 
 use super::Client;
 use super::stages::{Exchange, Step};
-use crate::caches::holdings::Holder;
 use crate::caches::opens::OpenKey;
 use crate::caches::own_listings::Listed;
 use crate::caches::prefetch::PrefetchKey;
+use crate::inodes::holding::{Holder, HoldingEvent};
 
 impl Client {
     /// Moves the prefetched handle of a directory that a job is about to change and hold among the cached ones, which outlast
@@ -45,12 +45,13 @@ impl Client {
         if read.offset == 0 {
             let holder = Holder::Job(self.holding_job(exchange)?);
             if self.begin_listing(directory, holder).is_none() {
-                self.caches.holdings.expect_listing(directory);
+                self.caches
+                    .update_holding(directory, HoldingEvent::ListingExpected);
                 return None;
             }
         }
 
-        let record = self.caches.holdings.recent(directory, self.now);
+        let record = self.caches.recent(directory, self.now);
         let is_gone = |name: &[u8]| !matches!(name, b"." | b"..") && record.is_some_and(|it| it.lacks(name));
         let is_plus = exchange.request.opcode == Opcode::ReadDirectoryPlus;
         let body = self
@@ -62,7 +63,8 @@ impl Client {
     }
 
     fn begin_listing(&mut self, directory: u64, holder: Holder) -> Option<()> {
-        let record = self.caches.holdings.own(directory, holder, self.now)?;
+        self.caches.own(directory, holder, self.now)?;
+        let record = self.caches.inodes.get(directory).held()?;
         if self.table.in_flight().any(|other| other.may_disturb(directory)) {
             return None;
         }

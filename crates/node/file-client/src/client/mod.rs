@@ -366,7 +366,7 @@ impl Client {
 
     /// Like [`known`](Self::known), or else those of a held inode, whose size may be wrong too.
     fn known_or_held(&self, inode: u64) -> Option<Attributes> {
-        let held = || Some(self.caches.holdings.recent(inode, self.now)?.attributes);
+        let held = || Some(self.caches.recent(inode, self.now)?.attributes);
         self.known(inode).or_else(held)
     }
 

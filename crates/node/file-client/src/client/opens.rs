@@ -208,7 +208,7 @@ impl Client {
     /// Answers a read-only open of a file that the node still has whole, and that the guest owns and may read.
     pub(super) fn open_new_file(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (key, header) = (self.open_key(&exchange.request)?, exchange.request.header);
-        let held = || Some(self.caches.holdings.recent(key.inode, self.now)?.attributes);
+        let held = || Some(self.caches.recent(key.inode, self.now)?.attributes);
         let Attributes { mode, uid, .. } = self.current(key.inode).or_else(held)?;
         let may_read = mode & libc::S_IFMT == libc::S_IFREG && mode & libc::S_IRUSR != 0 && uid == header.uid;
         if !may_read || !self.caches.written.is_whole(key.inode) {

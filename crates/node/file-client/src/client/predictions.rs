@@ -22,9 +22,9 @@ use super::Client;
 use super::answers::answer_attributes;
 use super::stages::{Exchange, Step};
 use crate::caches::births;
-use crate::caches::holdings::Holder;
 use crate::caches::touched::{DataChange, Modifications};
 use crate::dates::{Date, Times};
+use crate::inodes::holding::Holder;
 use crate::inodes::{InodeEvent, Validity};
 use crate::request::Request;
 use crate::table::Forwarded;
@@ -195,7 +195,7 @@ impl Client {
         // Only the holder may choose an inode's mtime. Linking, renaming and unlinking leave a file's own as it is.
         let directories = || touched.names().iter().map(|(directory, _)| *directory);
         let may_date = |inode: u64, job: Pid| {
-            let record = self.caches.holdings.own(inode, Holder::Job(job), self.now);
+            let record = self.caches.own(inode, Holder::Job(job), self.now);
             record.is_some_and(|it| it.keeps_dates && it.attributes.uid == request.header.uid)
                 && !self.table.in_flight().any(|other| other.may_disturb(inode))
         };
@@ -296,7 +296,7 @@ impl Client {
         );
         let is_usable = match is_real {
             true => caches.inodes.get(inode).shown().is_some(),
-            false => attributes.inode & ASSIGNED == 0 && caches.holdings.holds(inode, job),
+            false => attributes.inode & ASSIGNED == 0 && caches.holds(inode, job),
         };
         let is_statx = exchange.request.opcode == Opcode::Statx;
         let has_birth = || {
@@ -338,7 +338,7 @@ impl Client {
         let job = self
             .holding_job(exchange)
             .filter(|_| self.uses(Shortcut::DatedChanges))?;
-        let record = self.caches.holdings.own(inode, Holder::Job(job), self.now)?;
+        let record = self.caches.own(inode, Holder::Job(job), self.now)?;
         if record.keeps_dates && !self.is_just_created(inode) && self.dates.missed(job) && self.start_dates()
         {
             exchange.forwarded.as_mut()?.sent_at = self.caches.changes;

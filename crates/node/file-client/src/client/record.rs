@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, Entries, EntryReply, Opcode, OpenReply,
-    ReplyHeader, StatxReply, WriteReply, open_reply_flag,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
+    StatxReply, WriteReply, open_reply_flag,
 };
 use afield_fuse_device::OWN_DEVICES;
 use afield_fuse_device::connections::connection_of;
@@ -13,12 +13,13 @@ use afield_fuse_device::tables::HashMap;
 use afield_link::deferred::{ASSIGNED, is_metadata};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{ENTRIES_WATCHED, HELD, PostOpAttributes, WRITABLE};
-use afield_linux::Errno;
+use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
 use super::{Client, HomeReply, is_reading};
 use crate::caches::effects::{ReplyEffect, note_entry};
 use crate::caches::{Caches, births};
+use crate::inodes::holding::HoldingEvent;
 use crate::inodes::{Cause, InodeEvent};
 use crate::table::Forwarded;
 
@@ -53,18 +54,13 @@ impl Client {
             Opcode::Open => !given.is_some_and(is_disturbed),
             _ => !sent.touched.names().iter().any(|(_, name)| is_metadata(name)),
         };
-        (self.caches.holdings).replied(
-            (
-                sent.opcode,
-                inode,
-                sent.creator
-                    .map(|it| if may_hold { it } else { it.without_job() }),
-            ),
-            after,
-            names,
-            (sent.sent_at, now),
-        );
-        let origin = self.caches.holdings.origin(inode);
+        let creator = sent.creator.map(|mut creator| {
+            creator.job = if may_hold { creator.job } else { Pid::NONE };
+            creator
+        });
+        self.caches
+            .replied((sent.opcode, inode, creator), after, names, (sent.sent_at, now));
+        let origin = self.caches.origin(inode);
         self.spares
             .received_first(origin, &reply.after.spares, (sent.sent_at, now));
         if !passing && sent.opcode == Opcode::Release && inode & ASSIGNED != 0 {
@@ -117,8 +113,8 @@ impl Client {
             && !sent.is_contested
         {
             let body = &reply.bytes[size_of::<ReplyHeader>()..];
-            let entries = Entries::new(body, sent.opcode == Opcode::ReadDirectoryPlus);
-            self.caches.holdings.learn_listing(inode, entries);
+            let event = HoldingEvent::Listed(body, sent.opcode == Opcode::ReadDirectoryPlus);
+            self.caches.update_holding(inode, event);
         }
         if matches!(sent.effect, ReplyEffect::Listing) {
             self.hide_replacements(inode, &mut reply.bytes[size_of::<ReplyHeader>()..]);
@@ -208,10 +204,8 @@ impl Success<'_> {
             ReplyEffect::Entry(name) => self.record_entry(caches, mount_entries, name.as_deref(), body),
             ReplyEffect::Removed(name) => {
                 caches.kernel_cache.removed(directory, name);
-                caches.holdings.set_name(directory, name, false);
-                sent.touched
-                    .targets()
-                    .for_each(|inode| caches.holdings.remove(inode));
+                caches.update_holding(directory, HoldingEvent::Removed(name));
+                sent.touched.targets().for_each(|inode| caches.end_holding(inode));
                 if names_hold(directory) {
                     caches.cache_negative_entry(directory, name.clone());
                 }
@@ -222,17 +216,15 @@ impl Success<'_> {
                 new,
                 exchanged,
             } => {
-                sent.touched
-                    .targets()
-                    .for_each(|inode| caches.holdings.remove(inode));
+                sent.touched.targets().for_each(|inode| caches.end_holding(inode));
                 let unrecorded = caches
                     .kernel_cache
                     .moved((directory, old), (*to, new), *exchanged);
-                caches.holdings.join([directory, *to]);
+                caches.join([directory, *to]);
                 invalidations.extend(unrecorded.into_iter().filter(|_| passing));
                 if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
                     caches.cache_negative_entry(directory, old.clone());
-                    caches.holdings.set_name(directory, old, false);
+                    caches.update_holding(directory, HoldingEvent::Removed(old));
                 }
             }
             ReplyEffect::Link if caches.kernel_cache.is_watched(sent.inode) => {

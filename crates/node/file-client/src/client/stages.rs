@@ -311,7 +311,7 @@ impl Client {
             // Its reply may never come this way.
             self.forget_shown(opcode, &touched);
         }
-        self.caches.holdings.sent(request, &touched, self.caches.changes);
+        self.caches.sent(request, &touched);
 
         let caller = self.deferring_caller(exchange);
         if let Some(caller) =

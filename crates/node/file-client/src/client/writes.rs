@@ -184,7 +184,6 @@ impl Client {
         self.touch(&touched);
         self.assume(inode, &after, Validity::Size);
         self.send_behind(exchange, (&touched, &bases));
-        self.caches.holdings.edit(inode, |attributes| *attributes = after);
         self.caches.kernel_cache.set_watched(inode, false);
         answer_attributes(exchange, after, 0)
     }

@@ -10,10 +10,10 @@ use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
 use super::{Caller, Client, RequestContext};
-use crate::caches::holdings::ACCESS_ACL;
 use crate::caches::prefetch::PrefetchKey;
 use crate::inodes::InodeEvent;
 use crate::inodes::answers::InodeQuery;
+use crate::inodes::holding::ACCESS_ACL;
 use crate::request::{Request, encode};
 
 /// Returns the permissions for which an ACL stands, if it has only the entries for the owner, the group and others.
@@ -36,7 +36,7 @@ impl Client {
     /// Returns the errno for reading the extended attribute `name` of `inode`, if that is known to be absent.
     pub fn absent_xattr_errno(&mut self, inode: u64, name: &[u8]) -> Option<Errno> {
         let query = InodeQuery::Extended(name.into());
-        if self.caches.holdings.lacks_xattr(inode, name) {
+        if self.caches.holding(inode).is_some_and(|it| it.lacks_xattr(name)) {
             return Some(Errno::ENODATA);
         }
         if let Some(errno) = self.inode(inode).answer(&query) {
@@ -69,10 +69,10 @@ impl Client {
     /// Sets the ACL of a file that a guest has created and has open, if that amounts to a `chmod`. The kernel's
     /// attributes of `inode` are then stale. Returns `None` if home must execute the call.
     pub fn set_acl(&mut self, caller: Caller, inode: u64, acl: &[u8]) -> Option<()> {
-        let (holdings, mode) = (&self.caches.holdings, mode_of(acl)?);
+        let (held, mode) = (self.caches.recent(inode, self.now)?, mode_of(acl)?);
         // Unlike `chmod`, the call would keep the set-ID bits.
-        let is_plain = holdings.recent(inode, self.now)?.attributes.mode & 0o7000 == 0;
-        if !is_plain || !holdings.lacks_xattr(inode, ACCESS_ACL) || !self.uses(Shortcut::AttributesBehind) {
+        let is_plain = held.attributes.mode & 0o7000 == 0;
+        if !is_plain || !held.lacks_xattr(ACCESS_ACL) || !self.uses(Shortcut::AttributesBehind) {
             return None;
         }
 

@@ -7,6 +7,7 @@ use afield_linux::{Errno, Pid};
 
 use super::Validity;
 use super::answers::InodeQuery;
+use super::holding::{Holding, HoldingEvent};
 
 #[derive(Debug, Clone)]
 pub enum InodeEvent<'a> {
@@ -31,6 +32,11 @@ pub enum InodeEvent<'a> {
     Shown(Pid),
     /// Jobs may see another ctime from now on, because a guest's change has succeeded or they have ended.
     Restamped,
+    /// A holding begins. The attributes are used if the record has none.
+    Held(Box<Holding>, &'a Attributes),
+    Holding(HoldingEvent<'a>),
+    /// The holding ends.
+    Released,
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

@@ -4,6 +4,7 @@
 
 pub mod answers;
 mod events;
+pub mod holding;
 mod record;
 mod shown;
 #[cfg(test)]
@@ -36,6 +37,8 @@ pub struct Inodes {
     usage: Usage,
     /// The records that have had an event since the last [`Cause::Unknown`]. That can precede each `unlink`, so it skips the others.
     recent: HashSet<u64>,
+    /// The records that have a holding, for the same reason.
+    held: HashSet<u64>,
     /// Advances whenever a guest changes any inode's permissions. An answer that was requested before that may be stale.
     generation: u64,
     /// Keeps attributes from expiring while home is away.
@@ -51,6 +54,10 @@ impl Inodes {
     pub fn attributes(&self, inode: u64, least: Validity, now: Instant) -> Option<Attributes> {
         self.get(inode)
             .attributes(least, (!self.is_ageless).then_some(now))
+    }
+
+    pub fn usage(&self) -> Usage {
+        self.usage
     }
 
     pub fn generation(&self) -> u64 {
@@ -79,6 +86,11 @@ impl Inodes {
         record.apply(event);
         let after = record.usage();
         self.usage.replace(before, after);
+        match (before.held, after.held) {
+            (0, 1..) => _ = self.held.insert(inode),
+            (1.., 0) => _ = self.held.remove(&inode),
+            _ => {}
+        }
         if record.is_vacant() {
             self.records.remove(&inode);
             self.recent.remove(&inode);
@@ -95,6 +107,7 @@ impl Inodes {
     pub fn apply_to_all(&mut self, event: &InodeEvent<'_>) {
         let inodes: Vec<u64> = match event {
             InodeEvent::Invalidated(Cause::Unknown) => self.recent.iter().copied().collect(),
+            InodeEvent::Released => Vec::from_iter(std::mem::take(&mut self.held)),
             _ => self.records.keys().copied().collect(),
         };
         inodes

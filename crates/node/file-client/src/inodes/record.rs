@@ -10,6 +10,7 @@ use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Limit};
 
 use super::answers::InodeQuery;
+use super::holding::{Held, Holding};
 use super::shown::Shown;
 use super::{Cause, InodeEvent};
 use crate::basic_status;
@@ -24,7 +25,7 @@ pub const ANSWERS_MAX: Limit = Limit::new(8, 1);
 /// How much of an inode's attributes is accurate, from least to most.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Validity {
-    /// Nothing.
+    /// Nothing, or for a [held](Held) inode its number, type, permissions and owner.
     #[default]
     Stale,
     /// The times may differ, for example after a guest's write. The kernel needs only the size to validate its page cache.
@@ -45,12 +46,15 @@ pub struct Usage {
     /// The records with anything to evict.
     pub cached: usize,
     pub target_bytes: usize,
+    /// The holdings, and the names in them.
+    pub held: usize,
 }
 
 impl Usage {
     pub(super) fn replace(&mut self, old: Self, new: Self) {
         self.cached = self.cached + new.cached - old.cached;
         self.target_bytes = self.target_bytes + new.target_bytes - old.target_bytes;
+        self.held = self.held + new.held - old.held;
     }
 }
 
@@ -65,6 +69,7 @@ pub struct Record {
     target: Option<Box<[u8]>>,
     answers: Vec<(InodeQuery, Errno)>,
     shown: Option<Box<Shown>>,
+    holding: Option<Box<Holding>>,
 }
 
 impl Record {
@@ -104,11 +109,16 @@ impl Record {
         self.shown.as_deref()
     }
 
+    pub fn held(&self) -> Option<Held<'_>> {
+        Some(Held::new(self.holding.as_deref()?, &self.attributes))
+    }
+
     pub(super) fn usage(&self) -> Usage {
         let is_cached = self.validity != Validity::Stale || self.birth.is_some() || !self.answers.is_empty();
         Usage {
             cached: is_cached.into(),
             target_bytes: self.target().map_or(0, <[u8]>::len),
+            held: self.holding.as_ref().map_or(0, |it| 1 + it.name_count()),
         }
     }
 
@@ -116,9 +126,9 @@ impl Record {
         #[rustfmt::skip]
         let Self {
             attributes: _, validity: _, expires_at: _, holes: _, birth: _, answers: _,
-            target, shown,
+            target, shown, holding,
         } = self;
-        self.usage().cached == 0 && target.is_none() && shown.is_none()
+        self.usage().cached == 0 && target.is_none() && shown.is_none() && holding.is_none()
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
@@ -165,6 +175,14 @@ impl Record {
                 }
             }
             InodeEvent::Restamped => self.shown = None,
+            InodeEvent::Held(holding, attributes) => {
+                self.holding = Some(holding);
+                if self.validity == Validity::Stale {
+                    self.attributes = *attributes;
+                }
+            }
+            InodeEvent::Holding(event) => _ = self.holding.take_if(|holding| !holding.apply(event)),
+            InodeEvent::Released => self.holding = None,
             InodeEvent::Evicted => (self.validity, self.birth, self.answers) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
@@ -196,6 +214,7 @@ impl Record {
             target,
             answers,
             shown,
+            holding,
             // These go with the validity.
             expires_at: _,
             holes: _,
@@ -204,18 +223,20 @@ impl Record {
         } = self;
         // If the real ctime is unknown, a later one could pass for it.
         let if_unreal = shown.as_ref().is_some_and(|shown| !shown.has_real_ctime());
+        // In any other directory, home checks each name when it creates it, so a busy one keeps its lease.
+        let if_held = holding.as_ref().is_some_and(|it| it.holder.is_some());
 
         // The highest validity that remains, and what is dropped.
         #[rustfmt::skip]
-        let (most, of_target, of_access, of_xattrs, of_shown) = match cause {
-            Written(_) =>                   (Size,  KEEP, KEEP, KEEP, KEEP),
-            Entry(_) | Linked | Unlinked => (Stale, KEEP, KEEP, KEEP, KEEP),
-            Modified | Unknown | Failed =>  (Stale, KEEP, KEEP, KEEP, KEEP),
-            SetAttributes =>                (Stale, KEEP, DROP, KEEP, KEEP),
-            SetXattr =>                     (Stale, KEEP, DROP, DROP, KEEP),
-            ForeignEntry(_) =>              (Stale, KEEP, KEEP, KEEP, KEEP),
-            Foreign =>                      (Stale, DROP, DROP, DROP, if_unreal),
-            Everything =>                   (Stale, DROP, DROP, DROP, KEEP),
+        let (most, of_target, of_access, of_xattrs, of_shown, of_holding) = match cause {
+            Written(_) =>                   (Size,  KEEP, KEEP, KEEP, KEEP,      KEEP),
+            Entry(_) | Linked | Unlinked => (Stale, KEEP, KEEP, KEEP, KEEP,      KEEP),
+            Modified | Unknown | Failed =>  (Stale, KEEP, KEEP, KEEP, KEEP,      KEEP),
+            SetAttributes =>                (Stale, KEEP, DROP, KEEP, KEEP,      KEEP),
+            SetXattr =>                     (Stale, KEEP, DROP, DROP, KEEP,      KEEP),
+            ForeignEntry(_) =>              (Stale, KEEP, KEEP, KEEP, KEEP,      if_held),
+            Foreign =>                      (Stale, DROP, DROP, DROP, if_unreal, DROP),
+            Everything =>                   (Stale, DROP, DROP, DROP, KEEP,      DROP),
             Forgotten => return *self = Self::default(),
         };
 
@@ -229,5 +250,6 @@ impl Record {
             InodeQuery::Extended(_) => !of_xattrs,
         });
         shown.take_if(|_| of_shown);
+        holding.take_if(|_| of_holding);
     }
 }

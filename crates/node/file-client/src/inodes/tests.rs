@@ -120,3 +120,17 @@ fn a_birth_time_lasts_until_the_inode_is_forgotten() {
     inodes.apply(7, InodeEvent::Invalidated(Cause::Forgotten));
     assert_eq!(inodes.get(7).birth(), None);
 }
+
+#[test]
+fn a_holding_keeps_the_latest_permissions() {
+    let (mut inodes, now, mut file) = (Inodes::default(), Instant::now(), Attributes::default());
+    inodes.apply(7, InodeEvent::Held(holding::Holding::new(None, 7), &file));
+    file.mode = 0o600;
+    inodes.apply(7, InodeEvent::Assumed(&file, Validity::Size, now));
+    inodes.apply(7, InodeEvent::Invalidated(Cause::Modified));
+    assert_eq!(inodes.attributes(7, Validity::Size, now), None);
+    assert_eq!(inodes.get(7).held().unwrap().attributes.mode, 0o600);
+
+    inodes.apply_to_all(&InodeEvent::Released);
+    assert!(inodes.records.is_empty() && inodes.held.is_empty() && inodes.usage().held == 0);
+}
