@@ -44,12 +44,12 @@ mod table;
 mod write_behind;
 
 pub use caches::births::basic_status;
-pub use caches::own_listings::is_own_offset;
 pub use caches::written::Excerpt;
 pub use client::{
     Awaited, CallKind, Caller, Client, Event, FormerView, HomeReply, LocalReply, Question, RequestContext,
     StatCall, Status, Treatment,
 };
 pub use inodes::holding::ACCESS_ACL;
+pub use inodes::listing::is_own_offset;
 pub use locks::{Locks, PROBE_OFFSET};
 pub use table::Note;

@@ -7,7 +7,7 @@ use zerocopy::IntoBytes;
 
 use afield_fuse_device::RESERVED_BITS;
 
-use super::own_listings::Listed;
+use crate::inodes::listing::Listed;
 use crate::request::is_special;
 
 /// Maximum length of a file name on Linux.

@@ -14,7 +14,6 @@
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
-//! | [`own_listings`] | the listings of those that the node has made up |
 //! | [`contests`] | the names in those that other processes change too |
 //! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
@@ -28,7 +27,6 @@ pub mod link_sources;
 pub mod listing;
 pub mod mount_paths;
 pub mod opens;
-pub mod own_listings;
 pub mod prefetch;
 pub mod touched;
 pub mod written;
@@ -112,7 +110,6 @@ pub struct Caches {
     pub inodes: Inodes,
     pub written: WrittenData,
     pub holdings: Holdings,
-    pub own_listings: own_listings::OwnListings,
     pub contests: contests::Contests,
     pub sources: link_sources::LinkSources,
     /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
@@ -350,7 +347,6 @@ impl Caches {
             }
         }
         if cause == Forgotten {
-            self.own_listings.forget(inode);
             self.generated.remove(&inode);
         }
         self.inodes.apply(inode, InodeEvent::Invalidated(cause));

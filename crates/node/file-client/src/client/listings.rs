@@ -16,9 +16,9 @@ use zerocopy::FromBytes;
 use super::Client;
 use super::stages::{Exchange, Step};
 use crate::caches::opens::OpenKey;
-use crate::caches::own_listings::Listed;
 use crate::caches::prefetch::PrefetchKey;
 use crate::inodes::holding::{Holder, HoldingEvent};
+use crate::inodes::listing::Listed;
 
 impl Client {
     /// Moves the prefetched handle of a directory that a job is about to change and hold among the cached ones, which outlast
@@ -54,17 +54,13 @@ impl Client {
         let record = self.caches.recent(directory, self.now);
         let is_gone = |name: &[u8]| !matches!(name, b"." | b"..") && record.is_some_and(|it| it.lacks(name));
         let is_plus = exchange.request.opcode == Opcode::ReadDirectoryPlus;
-        let body = self
-            .caches
-            .own_listings
-            .read(directory, (&read, is_plus), is_gone)?;
+        let body = self.inode(directory).listing()?.read(&read, is_plus, is_gone)?;
         self.count(Shortcut::Delegation);
         exchange.answer(&body)
     }
 
     fn begin_listing(&mut self, directory: u64, holder: Holder) -> Option<()> {
-        self.caches.own(directory, holder, self.now)?;
-        let record = self.caches.inodes.get(directory).held()?;
+        let record = self.caches.own(directory, holder, self.now)?;
         if self.table.in_flight().any(|other| other.may_disturb(directory)) {
             return None;
         }
@@ -77,7 +73,7 @@ impl Client {
         let mut entries = BTreeMap::new();
         for (name, listed) in record.entries() {
             if let Some(listed) = listed.or_else(|| prefetched?.listed(name)) {
-                entries.insert(name, listed);
+                entries.insert(name.into(), listed);
                 continue;
             }
 
@@ -92,14 +88,9 @@ impl Client {
                 (kind == libc::S_IFREG).then(|| self.spares.missed());
                 return None;
             }
-            entries.insert(
-                name,
-                Listed {
-                    number,
-                    kind: kind >> 12,
-                },
-            );
+            let kind = kind >> 12;
+            entries.insert(name.into(), Listed { number, kind });
         }
-        self.caches.own_listings.begin(directory, entries)
+        self.caches.inodes.begin_listing(directory, entries)
     }
 }

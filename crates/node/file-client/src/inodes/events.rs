@@ -1,5 +1,6 @@
 //! The events that change a [record](super::Record).
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use afield_abi::fuse::{Attributes, StatxTime};
@@ -8,6 +9,7 @@ use afield_linux::{Errno, Pid};
 use super::Validity;
 use super::answers::InodeQuery;
 use super::holding::{Holding, HoldingEvent};
+use super::listing::Listed;
 
 #[derive(Debug, Clone)]
 pub enum InodeEvent<'a> {
@@ -37,6 +39,8 @@ pub enum InodeEvent<'a> {
     Holding(HoldingEvent<'a>),
     /// The holding ends.
     Released,
+    /// A guest begins to list these entries of a held directory.
+    Listed(BTreeMap<Box<[u8]>, Listed>),
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

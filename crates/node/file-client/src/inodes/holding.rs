@@ -9,7 +9,7 @@ use afield_link::post_op::{EXECUTES, HAS_ACLS, HAS_BIRTH_TIME, MOUNT, NO_XATTRS,
 use afield_link::prefetch::ANY_XATTR;
 use afield_linux::Pid;
 
-use crate::caches::own_listings::Listed;
+use super::listing::Listed;
 
 /// The number of subdirectories for which a job waits in a directory that it has not made.
 const SUBDIRECTORY_WAITS: u8 = 4;

@@ -5,6 +5,7 @@
 pub mod answers;
 mod events;
 pub mod holding;
+pub mod listing;
 mod record;
 mod shown;
 #[cfg(test)]

@@ -11,6 +11,7 @@ use afield_linux::{Errno, Limit};
 
 use super::answers::InodeQuery;
 use super::holding::{Held, Holding};
+use super::listing::OwnListing;
 use super::shown::Shown;
 use super::{Cause, InodeEvent};
 use crate::basic_status;
@@ -48,6 +49,8 @@ pub struct Usage {
     pub target_bytes: usize,
     /// The holdings, and the names in them.
     pub held: usize,
+    /// The entries in the node's own listings.
+    pub listed: usize,
 }
 
 impl Usage {
@@ -55,6 +58,7 @@ impl Usage {
         self.cached = self.cached + new.cached - old.cached;
         self.target_bytes = self.target_bytes + new.target_bytes - old.target_bytes;
         self.held = self.held + new.held - old.held;
+        self.listed = self.listed + new.listed - old.listed;
     }
 }
 
@@ -70,6 +74,7 @@ pub struct Record {
     answers: Vec<(InodeQuery, Errno)>,
     shown: Option<Box<Shown>>,
     holding: Option<Box<Holding>>,
+    listing: Option<Box<OwnListing>>,
 }
 
 impl Record {
@@ -113,12 +118,17 @@ impl Record {
         Some(Held::new(self.holding.as_deref()?, &self.attributes))
     }
 
+    pub fn listing(&self) -> Option<&OwnListing> {
+        self.listing.as_deref()
+    }
+
     pub(super) fn usage(&self) -> Usage {
         let is_cached = self.validity != Validity::Stale || self.birth.is_some() || !self.answers.is_empty();
         Usage {
             cached: is_cached.into(),
             target_bytes: self.target().map_or(0, <[u8]>::len),
             held: self.holding.as_ref().map_or(0, |it| 1 + it.name_count()),
+            listed: self.listing().map_or(0, OwnListing::len),
         }
     }
 
@@ -126,9 +136,13 @@ impl Record {
         #[rustfmt::skip]
         let Self {
             attributes: _, validity: _, expires_at: _, holes: _, birth: _, answers: _,
-            target, shown, holding,
+            target, shown, holding, listing,
         } = self;
-        self.usage().cached == 0 && target.is_none() && shown.is_none() && holding.is_none()
+        self.usage().cached == 0
+            && target.is_none()
+            && shown.is_none()
+            && holding.is_none()
+            && listing.is_none()
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
@@ -183,6 +197,7 @@ impl Record {
             }
             InodeEvent::Holding(event) => _ = self.holding.take_if(|holding| !holding.apply(event)),
             InodeEvent::Released => self.holding = None,
+            InodeEvent::Listed(entries) => self.listing.get_or_insert_default().begin(entries),
             InodeEvent::Evicted => (self.validity, self.birth, self.answers) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
@@ -220,6 +235,7 @@ impl Record {
             holes: _,
             // No change makes these wrong.
             birth: _,
+            listing: _,
         } = self;
         // If the real ctime is unknown, a later one could pass for it.
         let if_unreal = shown.as_ref().is_some_and(|shown| !shown.has_real_ctime());

@@ -1,4 +1,4 @@
-//! The listings of held directories that the node has made up, in its own order.
+//! The listing of a held directory that the node has made up, in its own order.
 //!
 //! A name keeps its offset for as long as it is listed, so a stream that is open neither misses nor repeats an entry. Home does not know
 //! those offsets. A listing therefore stays until the kernel forgets the directory, whoever holds or changes it by then.
@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use afield_abi::fuse::{DirectoryEntry, EntryReply, ReadRequest, entry_bytes};
-use afield_fuse_device::tables::HashMap;
 use afield_linux::Limit;
 use zerocopy::IntoBytes;
+
+use super::{InodeEvent, Inodes};
 
 /// Maximum total number of entries. Beyond it, home lists the directories.
 const ENTRIES_MAX: Limit = Limit::new(1 << 18, 12);
@@ -33,58 +34,54 @@ pub struct Listed {
 }
 
 #[derive(Debug, Default)]
-struct Directory {
+pub struct OwnListing {
     /// By the lower half of the offset after the entry.
     entries: BTreeMap<u32, (Box<[u8]>, Listed)>,
     last: u32,
 }
 
-#[derive(Debug, Default)]
-pub struct OwnListings {
-    of: HashMap<u64, Directory>,
-    entries: usize,
+impl Inodes {
+    /// Brings a listing up to date for a stream that begins. Returns `None` if there is no capacity.
+    pub fn begin_listing(&mut self, directory: u64, current: BTreeMap<Box<[u8]>, Listed>) -> Option<()> {
+        let (before, last) = self
+            .get(directory)
+            .listing()
+            .map_or((0, 0), |it| (it.len(), it.last));
+        let fits = self.usage.listed - before + current.len() <= ENTRIES_MAX.get()
+            && u64::from(last) + (current.len() as u64) < u32::MAX.into();
+        fits.then(|| self.apply(directory, InodeEvent::Listed(current)))
+    }
 }
 
-impl OwnListings {
-    /// Brings a listing up to date for a stream that begins. Returns `None` if there is no capacity.
-    pub fn begin(&mut self, directory: u64, mut current: BTreeMap<&[u8], Listed>) -> Option<()> {
-        let (before, last) = self
-            .of
-            .get(&directory)
-            .map_or((0, 0), |it| (it.entries.len(), it.last));
-        let entries = self.entries - before + current.len();
-        if entries > ENTRIES_MAX.get() || u64::from(last) + current.len() as u64 >= u32::MAX.into() {
-            return None;
-        }
+impl OwnListing {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
 
-        self.entries = entries;
-        let listing = self.of.entry(directory).or_default();
-        listing
-            .entries
-            .retain(|_, (name, listed)| current.remove(&**name).map(|now| *listed = now).is_some());
+    pub(super) fn begin(&mut self, mut current: BTreeMap<Box<[u8]>, Listed>) {
+        self.entries
+            .retain(|_, (name, listed)| current.remove(name).map(|now| *listed = now).is_some());
 
         // Some programs skip the first two entries.
         let (dots, others): (Vec<_>, Vec<_>) = current
             .into_iter()
-            .partition(|(name, _)| matches!(*name, b"." | b".."));
+            .partition(|(name, _)| matches!(&**name, b"." | b".."));
         for (name, listed) in dots.into_iter().chain(others) {
-            listing.last += 1;
-            listing.entries.insert(listing.last, (name.into(), listed));
+            self.last += 1;
+            self.entries.insert(self.last, (name, listed));
         }
-        Some(())
     }
 
     /// Builds the body of the reply to `read`, unless its offset is home's. Leaves out each name that `is_gone`.
     pub fn read(
         &self,
-        directory: u64,
-        (read, is_plus): (&ReadRequest, bool),
+        read: &ReadRequest,
+        is_plus: bool,
         is_gone: impl Fn(&[u8]) -> bool,
     ) -> Option<Vec<u8>> {
-        let listing = self.of.get(&directory);
-        let listing = listing.filter(|_| read.offset == 0 || read.offset >> 32 == OFFSET_TAG)?;
+        (read.offset == 0 || read.offset >> 32 == OFFSET_TAG).then_some(())?;
         let (start, prefix_bytes) = (read.offset as u32, usize::from(is_plus) * size_of::<EntryReply>());
-        let mut rest = (listing.entries.range(start.saturating_add(1)..))
+        let mut rest = (self.entries.range(start.saturating_add(1)..))
             .filter(|(_, (name, _))| !is_gone(name))
             .peekable();
 
@@ -109,10 +106,6 @@ impl OwnListings {
         }
         Some(body)
     }
-
-    pub fn forget(&mut self, directory: u64) {
-        self.entries -= self.of.remove(&directory).map_or(0, |it| it.entries.len());
-    }
 }
 
 #[cfg(test)]
@@ -126,14 +119,14 @@ mod tests {
     #[test]
     fn a_stream_gets_each_unchanged_name_once() {
         for seed in 0..200 {
-            let (mut random, mut listings) = (fastrand::Rng::with_seed(seed), OwnListings::default());
+            let (mut random, mut listing) = (fastrand::Rng::with_seed(seed), OwnListing::default());
             let mut names = BTreeSet::from_iter((0..40).map(|_| random.u8(..60).to_string()));
             let (mut unchanged, mut seen, mut offset) = (names.clone(), Vec::new(), 0);
             loop {
                 // Another stream begins.
                 let listed = Listed { number: 1, kind: 8 };
-                let current = names.iter().map(|name| (name.as_bytes(), listed));
-                listings.begin(1, current.collect()).unwrap();
+                let current = names.iter().map(|name| (name.as_bytes().into(), listed));
+                listing.begin(current.collect());
 
                 let (size, is_plus) = (random.u32(160..600), random.bool());
                 let read = ReadRequest {
@@ -141,7 +134,7 @@ mod tests {
                     size,
                     ..ReadRequest::default()
                 };
-                let body = listings.read(1, (&read, is_plus), |_| false).unwrap();
+                let body = listing.read(&read, is_plus, |_| false).unwrap();
                 for entry in Entries::new(&body, is_plus) {
                     seen.push(String::from_utf8(entry.name.to_vec()).unwrap());
                     offset = entry.record.directory.offset;
