@@ -13,8 +13,8 @@
 //! | modules | purpose |
 //! |---|---|
 //! | [`request`] | FUSE requests and replies |
-//! | `attribute_changes`, `free_space`, `lock_leases`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
-//! | `inodes` | one record for each inode |
+//! | `attribute_changes`, `free_space`, `lock_leases`, `locks`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
+//! | `inodes`, `own_sizes` | one record for each inode, and the events that change it |
 //! | `caches` | those records and the other caches, and what makes them stale |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
 //! | `clock`, `dates` | the time at home, and the times of changes to held files |

@@ -39,7 +39,7 @@ use afield_abi::fuse::{
 };
 use afield_fuse_device::TRANSFER_BYTES_MAX;
 use afield_fuse_device::kernel_cache::KernelCache;
-use afield_fuse_device::tables::{HashMap, HashSet};
+use afield_fuse_device::tables::HashMap;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
 use afield_linux::{Errno, Limit};
@@ -104,8 +104,6 @@ pub struct Caches {
     pub fixed_entries: FixedEntries,
     pub mount_paths: mount_paths::MountPaths,
     pub opens: OpenFileCache,
-    /// The cached files of `/sys` and `/proc`. Their sizes are meaningless, so their reads must bypass the page cache.
-    pub generated: HashSet<u64>,
     pub prefetched: PrefetchCache,
     pub inodes: Inodes,
     pub written: WrittenData,
@@ -345,9 +343,6 @@ impl Caches {
                 self.sources.forget(inode);
                 self.written.forget(inode);
             }
-        }
-        if cause == Forgotten {
-            self.generated.remove(&inode);
         }
         self.inodes.apply(inode, InodeEvent::Invalidated(cause));
         self.fixed_entries.changed(inode, cause);

@@ -6,14 +6,15 @@ use afield_link::deferred::Delegation;
 use afield_link::invalidation::{Change, FreshAttributes, Invalidations};
 
 use super::Client;
+use crate::inodes::InodeEvent;
 
 impl Client {
     /// Handles an [`Invalidate`](afield_link::frame::Kind::Invalidate) frame.
     pub fn handle_changes(&mut self, news: Invalidations<'_>) {
         let mut current = news.fresh_attributes;
         for FreshAttributes { inode, attributes } in &mut current {
-            if self.own_sizes.get(*inode).is_some() && self.has_executed_all(*inode) {
-                self.own_sizes.forget(*inode);
+            if self.inode(*inode).own_size() > 0 && self.has_executed_all(*inode) {
+                self.apply(*inode, InodeEvent::Resized(0));
             }
             attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
             self.owners.hide_in(attributes);
@@ -75,7 +76,7 @@ impl Client {
         inode: u64,
         mut attributes: Attributes,
     ) -> Option<Vec<u8>> {
-        attributes.size = attributes.size.max(self.own_sizes.get(inode).unwrap_or(0));
+        attributes.size = attributes.size.max(self.inode(inode).own_size());
         let entry = EntryReply {
             inode,
             attributes,

@@ -72,7 +72,6 @@ use crate::gate::Gate;
 use crate::inodes::{InodeEvent, Record, Validity};
 use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
-use crate::own_sizes::OwnSizes;
 use crate::page_snapshots::PageSnapshots;
 use crate::read_ahead::ReadAhead;
 use crate::request::error_reply;
@@ -118,7 +117,6 @@ pub struct Client {
     contents: Option<Contents>,
     write_behind: WriteBehind,
     outage: outage::Outage,
-    own_sizes: OwnSizes,
     read_ahead: ReadAhead,
     pub free_space: FreeSpace,
     spares: SpareInodes,
@@ -171,7 +169,6 @@ impl Client {
             contents: has_content_cache.then(Contents::default),
             write_behind: WriteBehind::default(),
             outage: outage::Outage::default(),
-            own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
             free_space: FreeSpace::default(),
             spares: SpareInodes::default(),

@@ -16,6 +16,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::stages::{Exchange, Step};
 use super::{Client, Event, Question};
 use crate::caches::opens::{ExclusiveHandle, LOCAL, OpenKey};
+use crate::inodes::InodeEvent;
 use crate::request::{Request, data_reply, error_reply};
 use crate::table::{Entry, PendingOpen, Purpose};
 use crate::write_behind::CloseMode;
@@ -182,7 +183,7 @@ impl Client {
 
     fn reuse_handle(&self, request: &Request<'_>, key: OpenKey, handle: u64) -> OpenReply {
         let mut flags = cache_flags(key.directory);
-        if self.caches.generated.contains(&key.inode) {
+        if self.inode(key.inode).is_generated() {
             self.count(Shortcut::KernelFiles);
             flags |= open_reply_flag::DIRECT_IO;
         }
@@ -388,9 +389,9 @@ impl Client {
         let is_cached = has(open_reply_flag::KEEP_CACHE) && !how.is_uncached;
         if is_cached {
             open.open_flags |= cache_flags(is_directory);
-            self.caches
-                .generated
-                .extend(has(open_reply_flag::DIRECT_IO).then_some(inode));
+            if has(open_reply_flag::DIRECT_IO) {
+                self.apply(inode, InodeEvent::Generated);
+            }
         } else if !is_directory && self.maps_direct_files {
             // Revalidating cached pages would cost as much as reading them again. Home itself selects direct I/O for
             // files that are generated as they are read.

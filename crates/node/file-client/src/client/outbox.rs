@@ -178,7 +178,6 @@ impl Client {
         if forgotten.is_gone {
             // The file may get another ID, under which an open would not find its lease.
             self.return_lease(inode);
-            self.own_sizes.forget(inode);
             self.invalidate(inode, Cause::Forgotten);
         }
 

@@ -163,7 +163,7 @@ impl Client {
             Opcode::ListExtended => return None,
             // This is `SEEK_END`, which home may refuse.
             Opcode::GetAttributes
-                if request.handle().is_some() && self.caches.generated.contains(&exchange.inode()) =>
+                if request.handle().is_some() && self.inode(exchange.inode()).is_generated() =>
             {
                 return None;
             }

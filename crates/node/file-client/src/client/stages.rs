@@ -14,6 +14,7 @@ use crate::caches::touched::Modifications;
 use crate::inodes::Cause;
 use crate::inodes::answers::InodeQuery;
 use crate::locks::directory_lock;
+use crate::own_sizes;
 use crate::request::{Request, data_reply, error_reply};
 use crate::table::{Forwarded, Purpose};
 
@@ -242,7 +243,9 @@ impl Client {
     /// Updates the records of open, locked and written files.
     fn note(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (request, inode) = (&exchange.request, exchange.inode());
-        self.own_sizes.note(request);
+        if let Some(event) = own_sizes::event_for(request) {
+            self.apply(inode, event);
+        }
         let is_placed = self.end_of_append(request).is_some();
         if let Some(contents) = &mut self.contents {
             if request.opcode == Opcode::Write && exchange.context.is_retained {

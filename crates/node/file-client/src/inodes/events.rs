@@ -41,6 +41,12 @@ pub enum InodeEvent<'a> {
     Released,
     /// A guest begins to list these entries of a held directory.
     Listed(BTreeMap<Box<[u8]>, Listed>),
+    /// Home has opened this as a cached file of `/sys` or `/proc`.
+    Generated,
+    /// A guest's request makes the file at least this long.
+    Extended(u64),
+    /// A guest's request truncates the file to this size, or with 0, home has executed all that have extended it.
+    Resized(u64),
     /// The table is full.
     Evicted,
     Invalidated(Cause<'a>),

@@ -75,6 +75,8 @@ pub struct Record {
     shown: Option<Box<Shown>>,
     holding: Option<Box<Holding>>,
     listing: Option<Box<OwnListing>>,
+    is_generated: bool,
+    own_size: u64,
 }
 
 impl Record {
@@ -122,6 +124,16 @@ impl Record {
         self.listing.as_deref()
     }
 
+    /// Returns whether this is a cached file of `/sys` or `/proc`. Its size is meaningless, so reads must bypass the page cache.
+    pub fn is_generated(&self) -> bool {
+        self.is_generated
+    }
+
+    /// Returns how far guests have [extended](crate::own_sizes) the file with requests that home may not have executed yet.
+    pub fn own_size(&self) -> u64 {
+        self.own_size
+    }
+
     pub(super) fn usage(&self) -> Usage {
         let is_cached = self.validity != Validity::Stale || self.birth.is_some() || !self.answers.is_empty();
         Usage {
@@ -136,13 +148,15 @@ impl Record {
         #[rustfmt::skip]
         let Self {
             attributes: _, validity: _, expires_at: _, holes: _, birth: _, answers: _,
-            target, shown, holding, listing,
+            target, shown, holding, listing, is_generated, own_size,
         } = self;
         self.usage().cached == 0
             && target.is_none()
             && shown.is_none()
             && holding.is_none()
             && listing.is_none()
+            && !is_generated
+            && *own_size == 0
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
@@ -198,6 +212,9 @@ impl Record {
             InodeEvent::Holding(event) => _ = self.holding.take_if(|holding| !holding.apply(event)),
             InodeEvent::Released => self.holding = None,
             InodeEvent::Listed(entries) => self.listing.get_or_insert_default().begin(entries),
+            InodeEvent::Generated => self.is_generated = true,
+            InodeEvent::Extended(size) => self.own_size = self.own_size.max(size),
+            InodeEvent::Resized(size) => self.own_size = size,
             InodeEvent::Evicted => (self.validity, self.birth, self.answers) = Default::default(),
             InodeEvent::Invalidated(cause) => self.invalidate(cause),
         }
@@ -236,6 +253,8 @@ impl Record {
             // No change makes these wrong.
             birth: _,
             listing: _,
+            is_generated: _,
+            own_size: _,
         } = self;
         // If the real ctime is unknown, a later one could pass for it.
         let if_unreal = shown.as_ref().is_some_and(|shown| !shown.has_real_ctime());
