@@ -43,7 +43,6 @@ mod spares;
 mod table;
 mod write_behind;
 
-pub use caches::births::basic_status;
 pub use caches::written::Excerpt;
 pub use client::{
     Awaited, CallKind, Caller, Client, Event, FormerView, HomeReply, LocalReply, Question, RequestContext,
@@ -51,5 +50,6 @@ pub use client::{
 };
 pub use inodes::holding::ACCESS_ACL;
 pub use inodes::listing::is_own_offset;
+pub use inodes::status::basic_status;
 pub use locks::{Locks, PROBE_OFFSET};
 pub use table::Note;

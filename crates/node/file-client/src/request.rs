@@ -150,9 +150,12 @@ pub fn attributes_reply(request: &Request<'_>, attributes: Attributes) -> Vec<u8
         return data_reply(unique, &[reply.as_bytes()]);
     }
 
-    let reply = AttributesReply {
-        attributes,
-        ..AttributesReply::default()
-    };
+    basic_reply(unique, attributes, 0)
+}
+
+/// Builds a reply to `GETATTR` or `SETATTR` that the kernel may cache for `valid` seconds.
+pub(crate) fn basic_reply(unique: u64, attributes: Attributes, valid: u64) -> Vec<u8> {
+    let mut reply = AttributesReply::default();
+    (reply.valid, reply.attributes) = (valid, attributes);
     data_reply(unique, &[reply.as_bytes()])
 }

@@ -10,7 +10,6 @@
 //! | [`opens`] | open files |
 //! | [`mount_paths`] | the paths to the node's own directories |
 //! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
-//! | [`births`] | birth times |
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
@@ -18,7 +17,6 @@
 //! | [`link_sources`] | the other files that they may link without waiting |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
 
-pub mod births;
 pub mod contests;
 pub mod effects;
 pub mod fixed_entries;
@@ -55,6 +53,7 @@ use self::touched::{DataChange, Modifications};
 use self::written::WrittenData;
 use crate::attribute_changes::AcceptedOwners;
 use crate::inodes::answers::{CAPABILITIES, InodeQuery};
+use crate::inodes::status::birth_after;
 use crate::inodes::{Cause, InodeEvent, Inodes, Validity};
 
 /// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
@@ -218,7 +217,7 @@ impl Caches {
         }
         self.settle(after.inode, &after.attributes, true, (changes, now));
         self.kernel_cache.set_watched(after.inode, true);
-        self.learn_birth(after.inode, births::in_post_op(after));
+        self.learn_birth(after.inode, birth_after(after));
         if after.flags & EMPTY != 0 && self.may_derive() {
             // Nothing was cached for this directory before, so there is nothing to release.
             let _ = self.prefetched.hold_listing(after.inode, Listing::empty());
@@ -244,7 +243,7 @@ impl Caches {
         let (inode, number) = (after.inode, after.attributes.inode);
         self.inodes.apply(inode, InodeEvent::Identified(number));
         if self.kernel_cache.is_known(inode) {
-            self.learn_birth(after.inode, births::in_post_op(after));
+            self.learn_birth(after.inode, birth_after(after));
         }
     }
 

@@ -15,11 +15,11 @@ use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Limit};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::births;
 use super::listing::Listing;
 use super::opens::OpenKey;
 use crate::inodes::Cause;
 use crate::inodes::answers::InodeQuery;
+use crate::inodes::status::Wanted;
 use crate::request::Request;
 
 /// Maximum number of prefetched replies.
@@ -107,7 +107,7 @@ impl PrefetchKey {
             Opcode::Lookup => Some(Self::Name(inode, request.name().ok()?.into())),
             Opcode::ReadLink => Some(Self::Link(inode)),
             Opcode::GetAttributes => Some(Self::Attributes(inode)),
-            Opcode::Statx => births::is_plain(request).then_some(Self::Status(inode)),
+            Opcode::Statx => Wanted::by(request).map(|_| Self::Status(inode)),
             Opcode::Open | Opcode::OpenDirectory => way.map(|way| Self::Open {
                 inode,
                 executes: way.flags & OPEN_FOR_EXECUTION != 0,

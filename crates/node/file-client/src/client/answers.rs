@@ -1,8 +1,8 @@
 //! The stages that answer questions about names and inodes from the caches.
 
 use afield_abi::fuse::{
-    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, AttributesReply, EntryReply, GET_HANDLE,
-    GetAttributesRequest, ROOT_INODE, ReplyHeader, RequestHeader,
+    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, EntryReply, ROOT_INODE, ReplyHeader,
+    RequestHeader,
 };
 use afield_fuse_device::connections::connection_of;
 use afield_link::deferred::ASSIGNED;
@@ -11,13 +11,12 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
-use super::{CallKind, Caller, Client, Question, proc_sizes};
+use super::{CallKind, Caller, Client, Question};
 use crate::attribute_changes::is_idle_truncation;
-use crate::caches::births;
 use crate::caches::effects::note_entry;
 use crate::caches::holdings::is_ordinary;
 use crate::inodes::answers::InodeQuery;
-use crate::request::data_reply;
+use crate::request::{basic_reply, data_reply};
 
 /// A directory that is never a lock. pytest tries to make it for each module.
 const BYTECODE_CACHE: &[u8] = b"__pycache__";
@@ -157,32 +156,6 @@ impl Client {
         is_known.then(|| data_reply(lookup.unique, &[entry.as_bytes()]))
     }
 
-    pub(super) fn get_attributes(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let record: GetAttributesRequest = exchange.request.record().ok()?;
-        let inode = exchange.inode();
-        let (valid, attributes) = match self.current(inode) {
-            Some(attributes) => (FOREVER_SECONDS, attributes),
-            // The kernel passes a file handle only when it validates its pages or needs the file size.
-            None if record.flags & GET_HANDLE != 0 => (0, self.known(inode)?),
-            None => return None,
-        };
-        match proc_sizes::applies(&attributes) {
-            true if record.flags & GET_HANDLE != 0 => None,
-            true => answer_attributes(exchange, attributes, 0),
-            false => answer_attributes(exchange, attributes, valid),
-        }
-    }
-
-    pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let attributes = self.current(exchange.inode());
-        let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
-        let mut reply = births::reply(&attributes, self.inode(exchange.inode()).birth())?;
-        if proc_sizes::applies(&attributes) {
-            reply.valid = 0;
-        }
-        exchange.answer(reply.as_bytes())
-    }
-
     /// The kernel itself caches the targets of links only on the root file system.
     pub(super) fn read_link(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         exchange.answer(self.inode(exchange.inode()).target()?)
@@ -197,16 +170,6 @@ impl Client {
     pub(super) fn skip_idle_truncation(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let attributes = self.current(exchange.inode())?;
         let is_idle = is_idle_truncation(&attributes, &exchange.request.record().ok()?);
-        is_idle.then(|| answer_attributes(exchange, attributes, FOREVER_SECONDS))?
+        is_idle.then(|| Step::Reply(basic_reply(exchange.unique(), attributes, FOREVER_SECONDS)))
     }
-}
-
-/// Answers with attributes that the kernel may cache for `valid` seconds.
-pub fn answer_attributes(exchange: &Exchange<'_, '_>, attributes: Attributes, valid: u64) -> Option<Step> {
-    let reply = AttributesReply {
-        valid,
-        attributes,
-        ..AttributesReply::default()
-    };
-    exchange.answer(reply.as_bytes())
 }

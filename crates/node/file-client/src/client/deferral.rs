@@ -54,12 +54,13 @@ use zerocopy::IntoBytes;
 use super::predictions::Bases;
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
+use crate::caches::Caches;
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
 use crate::caches::holdings::{is_ordinary, is_usable};
 use crate::caches::touched::Modifications;
-use crate::caches::{Caches, births};
 use crate::dates::Date;
 use crate::inodes::holding::{Held, Holder, HoldingEvent};
+use crate::inodes::status::birth_after;
 use crate::inodes::{Cause, InodeEvent, Validity};
 use crate::request::{Request, encode};
 use crate::spares::Order;
@@ -248,7 +249,7 @@ impl Deferral<'_, '_> {
         match spare {
             Some(spare) => {
                 self.client.assume(inode, &attributes, Validity::Provisional);
-                self.client.caches.learn_birth(inode, births::in_post_op(&spare));
+                self.client.caches.learn_birth(inode, birth_after(&spare));
             }
             None => entry.entry_valid = 0,
         }

@@ -10,11 +10,8 @@ use afield_link::wire::WireError;
 use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 
-use super::answers::answer_attributes;
 use super::stages::{Exchange, Step};
 use super::{Caller, Client};
-use crate::caches::births;
-use crate::inodes::Validity;
 use crate::inodes::holding::Holder;
 use crate::request::Request;
 use crate::table::{Forwarded, is_output};
@@ -192,27 +189,6 @@ impl Client {
         let sources = self.caches.sources.make_room(old_inode)?;
         self.give_back(sources);
         None
-    }
-
-    /// Answers the `fstat` with which many libraries follow a creation. The times are lower bounds, and the first write
-    /// replaces them anyway. So this needs no [dates](crate::dates), which not every job and file system can have.
-    pub(super) fn describe_new(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let inode = exchange.inode();
-        let record = self.inode(inode);
-        let attributes = record
-            .attributes(Validity::Size, None)
-            .filter(|_| record.validity(None) == Validity::Provisional);
-        let attributes = attributes.filter(|_| self.write_behind.knows(inode, inode))?;
-
-        self.spares.hit();
-        if exchange.request.opcode == Opcode::GetAttributes {
-            return answer_attributes(exchange, attributes, 0);
-        }
-
-        let reply = births::reply(&attributes, self.inode(inode).birth());
-        let mut reply = reply.filter(|_| births::is_plain(&exchange.request))?;
-        reply.valid = 0;
-        exchange.answer(reply.as_bytes())
     }
 
     pub(super) fn return_files(&mut self) {

@@ -13,7 +13,8 @@
 //! | [`wal_headers`] | the order in which SQLite's mapped index is written back |
 //! | [`proc_sizes`] | the attributes that the kernel must ask for each time |
 //! | [`outbox`] | the requests to home |
-//! | [`queries`], [`status`] | what the rest of the node asks |
+//! | [`status`] | the answers to `stat` |
+//! | [`queries`] | what the rest of the node asks |
 
 mod answers;
 mod changes;

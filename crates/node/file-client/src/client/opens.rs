@@ -261,7 +261,6 @@ impl Client {
                 let read = exchange.request.record().ok()?;
                 self.uses(Shortcut::NewFiles) && self.caches.written_range(inode, &read, self.now).is_some()
             }
-            Opcode::GetAttributes => self.uses(Shortcut::Attributes) && self.known(inode).is_some(),
             Opcode::Release | Opcode::ReleaseDirectory => true,
             _ => false,
         };

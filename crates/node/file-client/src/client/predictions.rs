@@ -1,4 +1,4 @@
-//! Answers `stat` for a held file whose changes are still on their way home.
+//! Predicts the attributes of a held file whose changes are still on their way home.
 //!
 //! The node applies each [dated](crate::dates) change to its cached attributes, which then stay complete. A `stat` waits
 //!
@@ -9,19 +9,15 @@
 
 use std::time::Duration;
 
-use afield_abi::fuse::{
-    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, Opcode, StatxReply, WriteRequest,
-};
+use afield_abi::fuse::{Attributes, AttributesReply, Opcode, StatxReply, WriteRequest};
 use afield_link::deferred::{ASSIGNED, DATED, Delegation, Scope, Stamps};
 use afield_link::shortcuts::Shortcut;
 use afield_link::wall_clock::ClockUse;
 use afield_linux::Pid;
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::FromBytes;
 
 use super::Client;
-use super::answers::answer_attributes;
 use super::stages::{Exchange, Step};
-use crate::caches::births;
 use crate::caches::touched::{DataChange, Modifications};
 use crate::dates::{Date, Times};
 use crate::inodes::holding::Holder;
@@ -102,12 +98,6 @@ fn file_after(
     let is_plain = after.mode & (libc::S_IFMT | 0o7000) == libc::S_IFREG && before.mode & 0o7000 == 0;
     (is_plain && after.block_size == BLOCK_BYTES && after.atime.max(after.mtime) <= SECONDS_MAX)
         .then_some(after)
-}
-
-/// The kernel passes a file handle only when it validates its pages or needs the size.
-fn needs_only_size(request: &Request<'_>) -> bool {
-    let has_handle = |record: GetAttributesRequest| record.flags & GET_HANDLE != 0;
-    request.opcode == Opcode::GetAttributes && request.record().is_ok_and(has_handle)
 }
 
 impl Client {
@@ -269,58 +259,8 @@ impl Client {
     }
 
     /// Returns whether `inode` is a new file that is still open and empty. Many libraries call `fstat` then, without an interest in the times.
-    fn is_just_created(&self, inode: u64) -> bool {
+    pub(super) fn is_just_created(&self, inode: u64) -> bool {
         self.write_behind.knows(inode, inode) && self.known(inode).is_some_and(|it| it.size == 0)
-    }
-
-    /// Answers with predicted attributes, or with home's if a job has seen a prediction of them.
-    pub(super) fn describe_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let is_wanted = self.dates.is_running() && !self.is_just_created(exchange.inode());
-        let (inode, caches, now) = (exchange.inode(), &mut self.caches, self.now);
-        if needs_only_size(&exchange.request) {
-            let attributes = caches.inodes.attributes(inode, Validity::Size, now);
-            return answer_attributes(
-                exchange,
-                attributes.filter(|_| caches.inodes.get(inode).shown().is_some())?,
-                0,
-            );
-        }
-
-        let job = exchange.context.caller.map_or(Pid::NONE, |caller| caller.job);
-        let (mut attributes, is_real) = (
-            caches.inodes.attributes(inode, Validity::Predicted, now)?,
-            caches
-                .inodes
-                .attributes(inode, Validity::UntilRead, now)
-                .is_some(),
-        );
-        let is_usable = match is_real {
-            true => caches.inodes.get(inode).shown().is_some(),
-            false => attributes.inode & ASSIGNED == 0 && caches.holds(inode, job),
-        };
-        let is_statx = exchange.request.opcode == Opcode::Statx;
-        let has_birth = || {
-            births::is_plain(&exchange.request)
-                && births::reply(&attributes, caches.inodes.get(inode).birth()).is_some()
-        };
-        if !is_usable || is_statx && !has_birth() {
-            return None;
-        }
-
-        if let Some(shown) = caches.inodes.get(inode).shown() {
-            shown.uphold(job, &mut attributes);
-        }
-        if !is_real {
-            caches.inodes.apply(inode, InodeEvent::Shown(job));
-            self.dates.hit(is_wanted);
-            (inode & ASSIGNED != 0).then(|| self.spares.hit());
-        }
-
-        if !is_statx {
-            return answer_attributes(exchange, attributes, 0);
-        }
-        let reply = births::reply(&attributes, caches.inodes.get(inode).birth())?;
-        exchange.answer(StatxReply { valid: 0, ..reply }.as_bytes())
     }
 
     /// Records that a guest waits for attributes. If its job holds the file, spare inodes and dates avoid the next waits.

@@ -17,9 +17,10 @@ use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
 use super::{Client, HomeReply, is_reading};
+use crate::caches::Caches;
 use crate::caches::effects::{ReplyEffect, note_entry};
-use crate::caches::{Caches, births};
 use crate::inodes::holding::HoldingEvent;
+use crate::inodes::status::birth_in;
 use crate::inodes::{Cause, InodeEvent};
 use crate::table::Forwarded;
 
@@ -278,7 +279,7 @@ impl Success<'_> {
             }
             ReplyEffect::Statx => {
                 if let Ok((reply, _)) = StatxReply::read_from_prefix(body) {
-                    caches.learn_birth(sent.inode, births::in_status(&reply.statx));
+                    caches.learn_birth(sent.inode, birth_in(&reply.statx));
                     caches.kernel_cache.set_watched(sent.inode, reply.valid > 0);
                 }
             }

@@ -1,14 +1,17 @@
-//! Answers `stat` from the caches alone, for guests whose results the node would otherwise have to correct.
+//! Answers `stat` from an inode's record: to the kernel, and to the guests whose results the node would otherwise have to correct.
 
-use afield_abi::fuse::{Attributes, AttributesReply, Opcode, ROOT_INODE, Statx, StatxReply};
+use afield_abi::fuse::{Attributes, ROOT_INODE, Statx};
 use afield_fuse_device::connections::connection_of;
+use afield_link::deferred::ASSIGNED;
+use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::shortcuts::Shortcut;
-use afield_linux::Errno;
-use zerocopy::IntoBytes;
+use afield_linux::{Errno, Pid};
 
+use super::stages::{Exchange, Step};
 use super::{Client, proc_sizes};
-use crate::caches::births::{self, basic_status};
-use crate::request::{Request, data_reply};
+use crate::inodes::InodeEvent;
+use crate::inodes::status::{Basis, Description, Wanted};
+use crate::request::Request;
 
 /// Longer chains of symbolic links, and loops, are left to the kernel.
 const LINKS_MAX: usize = 8;
@@ -40,7 +43,53 @@ fn names_from_end(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.rsplit(|byte| *byte == b'/')
 }
 
+fn shortcut_for(basis: Basis, wanted: Wanted) -> Shortcut {
+    match basis {
+        Basis::Home | Basis::Size if wanted == Wanted::Birth => Shortcut::BirthTimes,
+        Basis::Home | Basis::Size => Shortcut::Attributes,
+        Basis::Shown | Basis::Predicted => Shortcut::DatedChanges,
+        Basis::Spare => Shortcut::SpareInodes,
+    }
+}
+
 impl Client {
+    /// The stage for `GETATTR` and `STATX`.
+    pub(super) fn answer_stat(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (inode, wanted) = (exchange.inode(), Wanted::by(&exchange.request)?);
+        let job = exchange.context.caller.map_or(Pid::NONE, |caller| caller.job);
+        let caller = (job, self.write_behind.knows(inode, inode));
+        let found = self.caches.inodes.describe(inode, wanted, caller, self.now)?;
+        let (shortcut, is_proc) = (
+            shortcut_for(found.basis, wanted),
+            proc_sizes::applies(&found.attributes),
+        );
+        if !self.uses(shortcut) || is_proc && wanted == Wanted::Size {
+            return None;
+        }
+
+        self.count(shortcut);
+        if found.basis == Basis::Predicted {
+            self.apply(inode, InodeEvent::Shown(job));
+            self.dates
+                .hit(self.dates.is_running() && !self.is_just_created(inode));
+        }
+        if found.basis == Basis::Spare || found.basis == Basis::Predicted && inode & ASSIGNED != 0 {
+            self.spares.hit();
+        }
+        let lasts = found.basis == Basis::Home && !is_proc;
+        let valid = if lasts { FOREVER_SECONDS } else { 0 };
+        Some(Step::Reply(found.to_reply(exchange.unique(), valid)))
+    }
+
+    /// Returns the answer that every caller gets, if there is one.
+    fn common_description(&self, inode: u64, wanted: Wanted) -> Option<Description> {
+        let found = self
+            .caches
+            .inodes
+            .describe(inode, wanted, (Pid::NONE, false), self.now);
+        found.filter(|it| it.basis == Basis::Home)
+    }
+
     /// Returns the result of `call`, if the caches know it. Mount points and special files are left to the kernel.
     pub fn status(&self, call: StatCall<'_>) -> Option<Result<Status, Errno>> {
         if !self.uses(Shortcut::StatCalls) || self.is_ahead_of_kernel() {
@@ -59,30 +108,16 @@ impl Client {
     /// If it could, it would not have asked, so the request may overtake any other.
     pub fn describe_foreign(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         let (inode, unique) = (request.header.inode, request.header.unique);
-        let shortcut = match request.opcode {
-            Opcode::GetAttributes => Shortcut::Attributes,
-            Opcode::Statx if births::is_plain(request) => Shortcut::BirthTimes,
-            _ => return None,
-        };
-        let attributes = self.current(inode)?;
-        self.real_owner(connection_of(unique), attributes.inode)?;
-        let is_special = self.inode(inode).shown().is_some() || proc_sizes::applies(&attributes);
-        if is_special || !self.uses(shortcut) || self.is_ahead_of_kernel() {
+        let wanted = Wanted::by(request)?;
+        let found = self.common_description(inode, wanted)?;
+        let shortcut = shortcut_for(found.basis, wanted);
+        self.real_owner(connection_of(unique), found.attributes.inode)?;
+        if proc_sizes::applies(&found.attributes) || !self.uses(shortcut) || self.is_ahead_of_kernel() {
             return None;
         }
 
-        let reply = if request.opcode == Opcode::Statx {
-            let cached = births::reply(&attributes, self.inode(inode).birth())?;
-            data_reply(unique, &[StatxReply { valid: 0, ..cached }.as_bytes()])
-        } else {
-            let uncacheable = AttributesReply {
-                attributes,
-                ..AttributesReply::default()
-            };
-            data_reply(unique, &[uncacheable.as_bytes()])
-        };
         self.count(shortcut);
-        Some(reply)
+        Some(found.to_reply(unique, 0))
     }
 
     /// A guest must not learn of a change while the kernel still has the old pages.
@@ -145,7 +180,13 @@ impl Client {
     }
 
     fn describe(&self, inode: u64, call: StatCall<'_>) -> Option<Status> {
-        let attributes @ Attributes { mode, block_size, .. } = self.current(inode)?;
+        let wanted = if call.wants_birth {
+            Wanted::Birth
+        } else {
+            Wanted::Attributes
+        };
+        let found = self.common_description(inode, wanted)?;
+        let Attributes { mode, block_size, .. } = found.attributes;
         let is_plain = match mode & libc::S_IFMT {
             libc::S_IFREG | libc::S_IFDIR => true,
             libc::S_IFLNK => !call.follows,
@@ -155,16 +196,12 @@ impl Client {
         if !is_plain
             || !block_size.is_power_of_two()
             || inode == ROOT_INODE
-            || self.inode(inode).shown().is_some()
             || self.mount_entries.contains_key(&inode)
         {
             return None;
         }
 
-        let mut record = match call.wants_birth {
-            true => births::reply(&attributes, self.inode(inode).birth())?.statx,
-            false => basic_status(&attributes),
-        };
+        let mut record = found.status();
         let connection = self.caches.kernel_cache.connections(inode).only()?;
         let real = self.real_owner(connection, record.inode);
         (record.uid, record.gid) = real.unwrap_or((record.uid, record.gid));

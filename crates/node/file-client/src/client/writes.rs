@@ -13,14 +13,13 @@ use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::Client;
-use super::answers::answer_attributes;
 use super::opens::local_handle;
 use super::stages::{Exchange, Step};
 use crate::attribute_changes::{attributes_after, sets_owner};
 use crate::caches::effects::ReplyEffect;
 use crate::caches::touched::Modifications;
 use crate::inodes::{Cause, Validity};
-use crate::request::{Request, encode};
+use crate::request::{Request, basic_reply, encode};
 use crate::table::Purpose;
 use crate::write_behind::WriteCompletion;
 
@@ -185,7 +184,7 @@ impl Client {
         self.assume(inode, &after, Validity::Size);
         self.send_behind(exchange, (&touched, &bases));
         self.caches.kernel_cache.set_watched(inode, false);
-        answer_attributes(exchange, after, 0)
+        Some(Step::Reply(basic_reply(exchange.unique(), after, 0)))
     }
 }
 

@@ -8,6 +8,7 @@ pub mod holding;
 pub mod listing;
 mod record;
 mod shown;
+pub mod status;
 #[cfg(test)]
 mod tests;
 

@@ -1,5 +1,5 @@
 use afield_abi::fuse::ATTRIBUTES_ATIME_STABLE;
-use afield_linux::Errno;
+use afield_linux::{Errno, Pid};
 
 use super::answers::InodeQuery;
 use super::record::{ANSWERS_MAX, LIFETIME};
@@ -133,4 +133,20 @@ fn a_holding_keeps_the_latest_permissions() {
 
     inodes.apply_to_all(&InodeEvent::Released);
     assert!(inodes.records.is_empty() && inodes.held.is_empty() && inodes.usage().held == 0);
+}
+
+#[test]
+fn a_birth_time_completes_statx() {
+    use afield_link::post_op::{HAS_BIRTH_TIME, PostOpAttributes};
+    let (mut inodes, now, mut after) = (Inodes::default(), Instant::now(), PostOpAttributes::default());
+    let describe = |inodes: &Inodes| inodes.describe(7, status::Wanted::Birth, (Pid::NONE, false), now);
+    reply(&mut inodes, 7, 0, now);
+    assert!(describe(&inodes).is_none() && status::birth_after(&after).is_none());
+
+    (after.flags, after.birth, after.birth_nanoseconds) = (HAS_BIRTH_TIME, -3, 4);
+    inodes.apply(7, InodeEvent::Born(status::birth_after(&after).unwrap()));
+    let found = describe(&inodes).unwrap().status();
+    let time = status::birth_in(&found).unwrap();
+    assert_eq!((found.size, found.mask), (5, 0xfff));
+    assert_eq!((time.seconds, time.nanoseconds), (-3, 4));
 }
