@@ -1,8 +1,8 @@
 //! Parses and edits the kernel's FUSE requests, and builds replies and the node's own requests.
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, Opcode, ReplyHeader, RequestHeader,
-    SetAttributesRequest, StatxReply, set_flag,
+    Attributes, AttributesReply, EntryReply, GET_HANDLE, GetAttributesRequest, Opcode, OpenReply,
+    ReplyHeader, RequestHeader, SetAttributesRequest, StatxReply, set_flag,
 };
 use afield_linux::Errno;
 use zerocopy::{FromBytes, IntoBytes, KnownLayout};
@@ -132,6 +132,19 @@ fn join(header: &[u8], parts: &[&[u8]], length: usize) -> Vec<u8> {
     bytes.extend_from_slice(header);
     parts.iter().for_each(|part| bytes.extend_from_slice(part));
     bytes
+}
+
+/// Returns the open file in the `body` of a reply, and the entry before it if the request has created the file.
+pub(crate) fn open_in(opcode: Opcode, body: &mut [u8]) -> Option<(Option<EntryReply>, &mut OpenReply)> {
+    let (created, body) = match opcode {
+        Opcode::Open | Opcode::OpenDirectory => (None, body),
+        Opcode::Create | Opcode::TemporaryFile => {
+            let (entry, rest) = EntryReply::mut_from_prefix(body).ok()?;
+            (Some(*entry), rest)
+        }
+        _ => return None,
+    };
+    Some((created, OpenReply::mut_from_prefix(body).ok()?.0))
 }
 
 /// True for the file types that the kernel opens without asking the file system.

@@ -94,6 +94,10 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
+    pub fn job(&self) -> Pid {
+        self.creator.map_or(Pid::NONE, |creator| creator.job)
+    }
+
     /// Returns whether the request may change `inode`, or move it out of a held tree.
     pub fn may_disturb(&self, inode: u64) -> bool {
         let touched = &self.touched;

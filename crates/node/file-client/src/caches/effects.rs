@@ -2,9 +2,8 @@
 //! attributes the kernel may have cached from those replies.
 
 use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, CreateRequest, EntryReply, LinkRequest, MakeDirectoryRequest,
-    MakeNodeRequest, Opcode, Rename2Request, RenameRequest, SetAttributesRequest, SetExtendedRequest,
-    set_flag,
+    Attributes, CreateRequest, EntryReply, LinkRequest, MakeDirectoryRequest, MakeNodeRequest, Opcode,
+    Rename2Request, RenameRequest, SetAttributesRequest, SetExtendedRequest, set_flag,
 };
 
 use afield_fuse_device::RESERVED_BITS;
@@ -47,85 +46,62 @@ pub enum ReplyEffect {
 }
 
 pub fn reply_effect(request: &Request<'_>) -> ReplyEffect {
-    let after = |record: usize| {
-        let name = request
-            .body()
-            .get(record..)
-            .and_then(|rest| rest.strip_suffix(&[0]));
-        ReplyEffect::Entry(name.map(Into::into))
-    };
+    parse_effect(request).unwrap_or(ReplyEffect::Nothing)
+}
+
+fn parse_effect(request: &Request<'_>) -> Option<ReplyEffect> {
+    let names = |record: usize| Some(request.body().get(record..)?.split(|byte| *byte == 0));
+    let entry =
+        |record: usize| ReplyEffect::Entry(names(record).and_then(|mut it| it.next()).map(Into::into));
     let moved = |record: usize, to: u64, exchanged: bool| {
-        let mut names = request
-            .body()
-            .get(record..)
-            .unwrap_or_default()
-            .split(|byte| *byte == 0);
-        match (names.next(), names.next()) {
-            (Some(old), Some(new)) => ReplyEffect::Moved {
-                old: old.into(),
-                to,
-                new: new.into(),
-                exchanged,
-            },
-            _ => ReplyEffect::Nothing,
-        }
+        let mut names = names(record)?;
+        Some(ReplyEffect::Moved {
+            old: names.next()?.into(),
+            to,
+            new: names.next()?.into(),
+            exchanged,
+        })
+    };
+    let xattr = |record: usize| {
+        let is_acl = names(record)?.next()?.starts_with(b"system.");
+        is_acl.then_some(ReplyEffect::Permissions { sets_owner: false })
     };
 
-    match request.opcode {
-        Opcode::Lookup => after(0),
-        Opcode::MakeNode => after(size_of::<MakeNodeRequest>()),
-        Opcode::MakeDirectory => after(size_of::<MakeDirectoryRequest>()),
-        Opcode::Link => after(size_of::<LinkRequest>()),
-        Opcode::Create => after(size_of::<CreateRequest>()),
-        Opcode::SymbolicLink => {
-            let name = request.body().split(|byte| *byte == 0).next();
-            ReplyEffect::Entry(name.map(Into::into))
-        }
+    Some(match request.opcode {
+        Opcode::Lookup | Opcode::SymbolicLink => entry(0),
+        Opcode::MakeNode => entry(size_of::<MakeNodeRequest>()),
+        Opcode::MakeDirectory => entry(size_of::<MakeDirectoryRequest>()),
+        Opcode::Link => entry(size_of::<LinkRequest>()),
+        Opcode::Create => entry(size_of::<CreateRequest>()),
         Opcode::TemporaryFile => ReplyEffect::Entry(None),
-        Opcode::Unlink | Opcode::RemoveDirectory => match request.name() {
-            Ok(name) => ReplyEffect::Removed(name.into()),
-            Err(_) => ReplyEffect::Nothing,
-        },
-        Opcode::Rename => match request.record::<RenameRequest>() {
-            Ok(record) => moved(size_of::<RenameRequest>(), record.new_directory, false),
-            Err(_) => ReplyEffect::Nothing,
-        },
-        Opcode::Rename2 => match request.record::<Rename2Request>() {
-            Ok(record) => moved(
-                size_of::<Rename2Request>(),
-                record.new_directory,
-                record.flags & libc::RENAME_EXCHANGE != 0,
-            ),
-            Err(_) => ReplyEffect::Nothing,
-        },
+        Opcode::Unlink | Opcode::RemoveDirectory => ReplyEffect::Removed(request.name().ok()?.into()),
+        Opcode::Rename => {
+            let record: RenameRequest = request.record().ok()?;
+            moved(size_of_val(&record), record.new_directory, false)?
+        }
+        Opcode::Rename2 => {
+            let record: Rename2Request = request.record().ok()?;
+            let exchanged = record.flags & libc::RENAME_EXCHANGE != 0;
+            moved(size_of_val(&record), record.new_directory, exchanged)?
+        }
         Opcode::ReadLink => ReplyEffect::Link,
         Opcode::ReadDirectoryPlus => ReplyEffect::Listing,
         Opcode::GetAttributes => ReplyEffect::Attributes,
         Opcode::Statx => ReplyEffect::Statx,
         Opcode::Open => ReplyEffect::Opened(Contents::Pages),
         Opcode::OpenDirectory => ReplyEffect::Opened(Contents::Listing),
-        Opcode::SetAttributes => {
-            let rights = set_flag::MODE | set_flag::UID | set_flag::GID;
-            match request.record::<SetAttributesRequest>() {
-                Ok(record) if record.valid & rights != 0 => ReplyEffect::Permissions {
+        Opcode::SetAttributes => match request.record::<SetAttributesRequest>() {
+            Ok(record) if record.valid & (set_flag::MODE | set_flag::UID | set_flag::GID) != 0 => {
+                ReplyEffect::Permissions {
                     sets_owner: attribute_changes::sets_owner(&record),
-                },
-                _ => ReplyEffect::Attributes,
+                }
             }
-        }
-        Opcode::SetExtended | Opcode::RemoveExtended => {
-            let record = match request.opcode {
-                Opcode::SetExtended => size_of::<SetExtendedRequest>(),
-                _ => 0,
-            };
-            let name = request.body().get(record..).unwrap_or_default();
-            match name.starts_with(b"system.") {
-                true => ReplyEffect::Permissions { sets_owner: false },
-                false => ReplyEffect::Nothing,
-            }
-        }
+            _ => ReplyEffect::Attributes,
+        },
+        Opcode::SetExtended => xattr(size_of::<SetExtendedRequest>())?,
+        Opcode::RemoveExtended => xattr(0)?,
         _ => ReplyEffect::Nothing,
-    }
+    })
 }
 
 /// Records that the kernel may cache a directory entry from a FUSE reply.
@@ -145,7 +121,6 @@ pub fn note_entry(
     }
 
     let Attributes { mode, .. } = entry.attributes;
-    entry.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
     // If it cached FIFOs and devices, the kernel would open them itself.
     let special = entry.inode != 0 && is_special(mode);
     if passing || special {

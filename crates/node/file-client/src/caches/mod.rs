@@ -32,9 +32,7 @@ pub mod written;
 use std::ops::Range;
 use std::time::Instant;
 
-use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, StatxTime, edit_entries,
-};
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, StatxTime};
 use afield_fuse_device::TRANSFER_BYTES_MAX;
 use afield_fuse_device::kernel_cache::KernelCache;
 use afield_fuse_device::tables::HashMap;
@@ -189,19 +187,13 @@ impl Caches {
     pub fn learn(
         &mut self,
         inode: u64,
-        attributes: &mut Attributes,
-        lasting: bool,
+        attributes: &Attributes,
+        lasts: bool,
         (changes, now): (u64, Instant),
     ) {
         // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
         // session's own changes.
-        let lasting = lasting && self.is_fresh(inode, changes);
-        self.settle(inode, attributes, lasting, (changes, now));
-        attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
-    }
-
-    fn settle(&mut self, inode: u64, attributes: &Attributes, lasting: bool, (changes, now): (u64, Instant)) {
-        let event = match lasting {
+        let event = match lasts && self.is_fresh(inode, changes) {
             true => InodeEvent::Replied(attributes, self.is_read(inode, attributes, changes), now),
             false => InodeEvent::Outdated,
         };
@@ -215,7 +207,9 @@ impl Caches {
         if !self.kernel_cache.is_known(after.inode) {
             return;
         }
-        self.settle(after.inode, &after.attributes, true, (changes, now));
+        let is_read = self.is_read(after.inode, &after.attributes, changes);
+        let event = InodeEvent::Replied(&after.attributes, is_read, now);
+        self.inodes.apply(after.inode, event);
         self.kernel_cache.set_watched(after.inode, true);
         self.learn_birth(after.inode, birth_after(after));
         if after.flags & EMPTY != 0 && self.may_derive() {
@@ -278,28 +272,28 @@ impl Caches {
         !self.ignores_own_changes && self.prefetched.has_capacity()
     }
 
-    /// Caches the entries and attributes in home's reply to `READDIRPLUS`.
-    pub fn learn_listing(
+    /// Caches an `entry` that home has sent for the kernel, unless it `is_doubtful`. Its attributes last only if it `is_lookup`.
+    pub fn learn_entry(
         &mut self,
-        (directory, connection): (u64, usize),
-        body: &mut [u8],
-        passing: bool,
+        (directory, name, connection): (u64, Option<&[u8]>, usize),
+        entry: &mut EntryReply,
+        (is_lookup, is_doubtful): (bool, bool),
         times: (u64, Instant),
     ) {
-        edit_entries(body, |entry, name| {
-            let (inode, lasts) = (entry.inode, !passing && entry.attributes_valid > 0);
-            self.learn(inode, &mut entry.attributes, lasts, times);
-            note_entry(&mut self.kernel_cache, directory, Some(name), entry, passing);
-            self.kernel_cache.add_connection(inode, connection);
-            self.expire_if_stale(entry, times.0);
-        });
-    }
+        let (inode, lasts) = (
+            entry.inode,
+            is_lookup && !is_doubtful && entry.attributes_valid > 0,
+        );
+        if inode != 0 {
+            self.learn(inode, &entry.attributes, lasts, times);
+        }
+        entry.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+        note_entry(&mut self.kernel_cache, directory, name, entry, is_doubtful);
+        self.kernel_cache.add_connection(inode, connection);
 
-    /// Keeps the kernel from caching attributes that a guest has changed since they were requested at logical time
-    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile. Nor may it cache those of
-    /// which a job has seen a prediction.
-    pub fn expire_if_stale(&self, entry: &mut EntryReply, changes: u64) {
-        if !self.is_fresh(entry.inode, changes) || self.inodes.get(entry.inode).shown().is_some() {
+        // The kernel must not cache attributes that a guest has changed since the request. Before Linux 6.13, it misses that if it has
+        // evicted the inode meanwhile. Nor may it cache those of which a job has seen a prediction.
+        if !self.is_fresh(inode, times.0) || self.inodes.get(inode).shown().is_some() {
             (entry.attributes_valid, entry.attributes_valid_nanoseconds) = (0, 0);
         }
     }

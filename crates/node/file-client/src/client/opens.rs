@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use afield_abi::fuse::{
-    Attributes, EntryReply, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
-    OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, RequestHeader,
-    open_reply_flag, release_flag,
+    Attributes, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockRequest, OPEN_ASYNC,
+    OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, RequestHeader, open_reply_flag,
+    release_flag,
 };
 use afield_fuse_device::connections::connection_of;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::arch::LARGE_FILE;
 use afield_linux::{Errno, Pid, Timer};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
 use super::{Client, Event, Question};
 use crate::caches::opens::{ExclusiveHandle, LOCAL, OpenKey};
 use crate::inodes::InodeEvent;
-use crate::request::{Request, data_reply, error_reply};
+use crate::request::{Request, data_reply, error_reply, open_in};
 use crate::table::{Entry, PendingOpen, Purpose};
 use crate::write_behind::CloseMode;
 
@@ -70,9 +70,7 @@ pub(super) fn local_handle(request: &Request<'_>) -> Option<u64> {
 
 /// Makes the kernel drop its cache of a file if the reply to an open, in `body`, demands that.
 pub(super) fn apply_reload(opcode: Opcode, body: &mut [u8]) -> Option<()> {
-    let is_new = matches!(opcode, Opcode::Create | Opcode::TemporaryFile);
-    let start = if is_new { size_of::<EntryReply>() } else { 0 };
-    let (open, _) = OpenReply::mut_from_prefix(body.get_mut(start..)?).ok()?;
+    let (_, open) = open_in(opcode, body)?;
     if open.open_flags & open_reply_flag::RELOAD != 0 {
         open.open_flags &= !(open_reply_flag::RELOAD | cache_flags(true));
     }
@@ -357,19 +355,13 @@ impl Client {
         how: &PendingOpen,
         body: &mut [u8],
     ) -> Option<()> {
-        let is_new = matches!(opcode, Opcode::Create | Opcode::TemporaryFile);
-        let (inode, created, body) = match is_new {
-            true => EntryReply::mut_from_prefix(body)
-                .map(|(entry, rest)| (entry.inode, Some(entry.attributes), rest))
-                .ok()?,
-            false => (inode, None, body),
-        };
-        let (open, _) = OpenReply::mut_from_prefix(body).ok()?;
+        let (created, open) = open_in(opcode, body)?;
+        let (inode, is_new) = (created.map_or(inode, |entry| entry.inode), created.is_some());
         let flags = open.open_flags;
         let has = |flag: u32| flags & flag != 0;
 
         if !how.is_read_only
-            && let known = created.or_else(|| self.known(inode))
+            && let known = created.map(|it| it.attributes).or_else(|| self.known(inode))
             && let Some(contents) = &mut self.contents
         {
             contents.opened_for_writing(inode, open, is_new, known.map(|file| file.mode));

@@ -9,12 +9,11 @@
 
 use std::time::Duration;
 
-use afield_abi::fuse::{Attributes, AttributesReply, Opcode, StatxReply, WriteRequest};
+use afield_abi::fuse::{Attributes, Opcode, WriteRequest};
 use afield_link::deferred::{ASSIGNED, DATED, Delegation, Scope, Stamps};
 use afield_link::shortcuts::Shortcut;
 use afield_link::wall_clock::ClockUse;
 use afield_linux::Pid;
-use zerocopy::FromBytes;
 
 use super::Client;
 use super::stages::{Exchange, Step};
@@ -23,7 +22,6 @@ use crate::dates::{Date, Times};
 use crate::inodes::holding::Holder;
 use crate::inodes::{InodeEvent, Validity};
 use crate::request::Request;
-use crate::table::Forwarded;
 
 /// The only block size for which the number of blocks is predicted.
 const BLOCK_BYTES: u32 = 4096;
@@ -284,23 +282,5 @@ impl Client {
             exchange.forwarded.as_mut()?.sent_at = self.caches.changes;
         }
         None
-    }
-
-    /// Keeps the `body` of home's reply from contradicting a prediction that the caller's job has seen.
-    pub(super) fn uphold_shown(&self, sent: &Forwarded, body: &mut [u8]) -> Option<()> {
-        let shown = self.inode(sent.inode).shown()?;
-        let job = sent.creator.map_or(Pid::NONE, |creator| creator.job);
-        if sent.opcode == Opcode::GetAttributes {
-            let (reply, _) = AttributesReply::mut_from_prefix(body).ok()?;
-            (reply.valid, reply.valid_nanoseconds) = (0, 0);
-            shown.uphold(job, &mut reply.attributes);
-        } else if sent.opcode == Opcode::Statx {
-            let (reply, _) = StatxReply::mut_from_prefix(body).ok()?;
-            (reply.valid, reply.valid_nanoseconds) = (0, 0);
-            if job == shown.job && shown.describes(&reply.statx) {
-                (reply.statx.size, reply.statx.ctime) = (shown.status.size, shown.status.ctime);
-            }
-        }
-        Some(())
     }
 }

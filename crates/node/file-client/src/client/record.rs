@@ -1,33 +1,28 @@
 //! Updates the caches from home's reply to a request for which a guest has waited.
 
-use std::time::Instant;
-
 use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
-    StatxReply, WriteReply, open_reply_flag,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, ReplyHeader, StatxReply,
+    WriteReply, edit_entries, open_reply_flag,
 };
 use afield_fuse_device::OWN_DEVICES;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::{Contents, Invalidation};
-use afield_fuse_device::tables::HashMap;
 use afield_link::deferred::{ASSIGNED, is_metadata};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{ENTRIES_WATCHED, HELD, PostOpAttributes, WRITABLE};
 use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
-use super::{Client, HomeReply, is_reading};
-use crate::caches::Caches;
-use crate::caches::effects::{ReplyEffect, note_entry};
+use super::{Client, HomeReply, is_reading, proc_sizes};
+use crate::caches::effects::ReplyEffect;
 use crate::inodes::holding::HoldingEvent;
 use crate::inodes::status::birth_in;
 use crate::inodes::{Cause, InodeEvent};
+use crate::request::open_in;
 use crate::table::Forwarded;
 
 /// Maximum number of directory entries recorded while mount points are resolved. No sandbox needs this many.
 const MOUNT_ENTRIES_MAX: usize = 1 << 16;
-
-type MountEntries = HashMap<u64, (u64, Box<[u8]>)>;
 
 impl Client {
     /// Caches what `reply` tells, and adjusts the cache timeouts in it. Returns the invalidations that must follow it.
@@ -72,12 +67,10 @@ impl Client {
         if is_reading(sent.opcode) && !sent.is_prefetched {
             self.caches.read(inode);
         }
-        let count =
-            WriteReply::read_from_prefix(&reply.bytes[size_of::<ReplyHeader>()..]).map(|(it, _)| it.size);
+        let body = &mut reply.bytes[size_of::<ReplyHeader>()..];
+        let count = WriteReply::read_from_prefix(body).map_or(0, |(it, _)| it.size as usize);
         match (sent.opcode, written) {
-            (Opcode::Write, Some((offset, data)))
-                if count.is_ok_and(|count| count as usize == data.len()) =>
-            {
+            (Opcode::Write, Some((offset, data))) if reply.error == 0 && count == data.len() => {
                 self.caches.written.write(inode, offset, &data);
             }
             // The write may have been short.
@@ -94,9 +87,7 @@ impl Client {
             let is_current = !passing && *asked == self.caches.inodes.generation();
             if lasts && is_current && self.caches.kernel_cache.is_watched(inode) {
                 // An empty list has no body, or one with the size 0.
-                let is_empty = reply.bytes[size_of::<ReplyHeader>()..]
-                    .iter()
-                    .all(|byte| *byte == 0);
+                let is_empty = body.iter().all(|byte| *byte == 0);
                 let errno = match (sent.opcode, reply.error) {
                     (Opcode::ListExtended, 0) if is_empty => Errno::ENODATA,
                     (_, error) => Errno::from_raw(error.saturating_neg()),
@@ -109,43 +100,74 @@ impl Client {
             return invalidations;
         }
 
-        if matches!(sent.opcode, Opcode::ReadDirectory | Opcode::ReadDirectoryPlus)
-            && !passing
-            && !sent.is_contested
-        {
-            let body = &reply.bytes[size_of::<ReplyHeader>()..];
+        let (connection, is_doubtful) = (connection_of(reply.unique), passing || sent.is_contested);
+        if matches!(sent.opcode, Opcode::ReadDirectory | Opcode::ReadDirectoryPlus) && !is_doubtful {
             let event = HoldingEvent::Listed(body, sent.opcode == Opcode::ReadDirectoryPlus);
             self.caches.update_holding(inode, event);
         }
-        if matches!(sent.effect, ReplyEffect::Listing) {
-            self.hide_replacements(inode, &mut reply.bytes[size_of::<ReplyHeader>()..]);
+        let caches = &mut self.caches;
+        let is_watched = fresh
+            .iter()
+            .any(|it| it.inode == inode && it.flags & ENTRIES_WATCHED != 0);
+        match &sent.effect {
+            ReplyEffect::Entry(name) => {
+                _ = self.record_entry(sent, name.as_deref(), body, (connection, is_doubtful))
+            }
+            ReplyEffect::Removed(name) => {
+                caches.kernel_cache.removed(inode, name);
+                caches.update_holding(inode, HoldingEvent::Removed(name));
+                sent.touched.targets().for_each(|it| caches.end_holding(it));
+                if is_watched {
+                    caches.cache_negative_entry(inode, name.clone());
+                }
+            }
+            ReplyEffect::Moved {
+                old,
+                to,
+                new,
+                exchanged,
+            } => {
+                sent.touched.targets().for_each(|it| caches.end_holding(it));
+                let unrecorded = caches.kernel_cache.moved((inode, old), (*to, new), *exchanged);
+                caches.join([inode, *to]);
+                invalidations.extend(unrecorded.into_iter().filter(|_| passing));
+                if is_watched && !exchanged && (inode, old) != (*to, new) {
+                    caches.cache_negative_entry(inode, old.clone());
+                    caches.update_holding(inode, HoldingEvent::Removed(old));
+                }
+            }
+            ReplyEffect::Link if caches.kernel_cache.is_watched(inode) => {
+                self.apply(inode, InodeEvent::Target(body));
+            }
+            ReplyEffect::Listing => {
+                self.hide_replacements(inode, body);
+                edit_entries(body, |entry, name| {
+                    let (place, times) = ((inode, Some(name), connection), (sent.sent_at, now));
+                    self.caches.learn_entry(place, entry, (true, is_doubtful), times);
+                    proc_sizes::expire(entry);
+                });
+            }
+            ReplyEffect::Attributes => _ = self.record_attributes(sent, body, passing),
+            ReplyEffect::Statx => _ = self.record_status(sent, body, passing),
+            &ReplyEffect::Opened(contents) => caches.kernel_cache.opened(inode, contents),
+            ReplyEffect::Permissions { sets_owner } => {
+                if let (true, Ok((AttributesReply { attributes, .. }, _))) =
+                    (*sets_owner, AttributesReply::read_from_prefix(body))
+                {
+                    caches.accepted_owners.insert((attributes.uid, attributes.gid));
+                }
+                caches.kernel_cache.drop_names(inode, &mut invalidations);
+                self.drop_handles(inode);
+            }
+            ReplyEffect::Nothing | ReplyEffect::Link | ReplyEffect::Answer(..) => {}
         }
-        let success = Success {
-            sent,
-            fresh: &fresh,
-            connection: connection_of(reply.unique),
-            passing,
-            now,
-        };
-        success.record(
-            &mut self.caches,
-            &mut self.mount_entries,
-            &mut reply.bytes[size_of::<ReplyHeader>()..],
-            &mut invalidations,
-        );
-        let body = &mut reply.bytes[size_of::<ReplyHeader>()..];
+
         if let (Opcode::SetAttributes, Ok((reply, _))) = (sent.opcode, AttributesReply::mut_from_prefix(body))
         {
             // Linux applies this reply even after a later invalidation. It gets the attributes from the node instead.
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
         self.keep_written(sent, body, &fresh);
-        self.uphold_shown(sent, body);
-        super::proc_sizes::expire(sent.opcode, body);
-        if let ReplyEffect::Permissions { .. } = sent.effect {
-            self.drop_handles(inode);
-            self.caches.kernel_cache.drop_names(inode, &mut invalidations);
-        }
         for after in fresh {
             self.caches.cache_post_op(after, (sent.sent_at, now));
         }
@@ -153,15 +175,9 @@ impl Client {
     }
 
     /// Begins to keep the data that guests write to a file that home has opened, if its reply allows that.
-    fn keep_written(&mut self, sent: &Forwarded, body: &[u8], fresh: &[&PostOpAttributes]) -> Option<()> {
-        let (inode, body) = match sent.opcode {
-            Opcode::Open => (sent.inode, body),
-            Opcode::Create | Opcode::TemporaryFile => EntryReply::read_from_prefix(body)
-                .map(|(entry, rest)| (entry.inode, rest))
-                .ok()?,
-            _ => return None,
-        };
-        let (open, _) = OpenReply::read_from_prefix(body).ok()?;
+    fn keep_written(&mut self, sent: &Forwarded, body: &mut [u8], fresh: &[&PostOpAttributes]) -> Option<()> {
+        let (created, open) = open_in(sent.opcode, body).filter(|_| sent.opcode != Opcode::OpenDirectory)?;
+        let inode = created.map_or(sent.inode, |entry| entry.inode);
         if open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
             self.caches.written.forget(inode);
             return None;
@@ -172,155 +188,74 @@ impl Client {
         (is_empty || self.write_behind.has_lease(open.handle))
             .then(|| self.caches.written.begin(inode, is_empty))
     }
-}
 
-/// A request that has succeeded at home.
-struct Success<'a> {
-    sent: &'a Forwarded,
-    /// The post-operation attributes that no concurrent request has made stale.
-    fresh: &'a [&'a PostOpAttributes],
-    connection: usize,
-    /// The reply overtakes an invalidation, so it must not be cached.
-    passing: bool,
-    now: Instant,
-}
-
-impl Success<'_> {
-    /// Updates the caches from the reply's `body`, and adjusts the cache timeouts in it.
-    fn record(
-        &self,
-        caches: &mut Caches,
-        mount_entries: &mut MountEntries,
-        body: &mut [u8],
-        invalidations: &mut Vec<Invalidation>,
-    ) {
-        let (sent, fresh, passing) = (self.sent, self.fresh, self.passing);
-        let directory = sent.inode;
-        let names_hold = |of: u64| {
-            let directory = fresh.iter().find(|after| after.inode == of);
-            directory.is_some_and(|after| after.flags & ENTRIES_WATCHED != 0)
-        };
-
-        match &sent.effect {
-            ReplyEffect::Entry(name) => self.record_entry(caches, mount_entries, name.as_deref(), body),
-            ReplyEffect::Removed(name) => {
-                caches.kernel_cache.removed(directory, name);
-                caches.update_holding(directory, HoldingEvent::Removed(name));
-                sent.touched.targets().for_each(|inode| caches.end_holding(inode));
-                if names_hold(directory) {
-                    caches.cache_negative_entry(directory, name.clone());
-                }
-            }
-            ReplyEffect::Moved {
-                old,
-                to,
-                new,
-                exchanged,
-            } => {
-                sent.touched.targets().for_each(|inode| caches.end_holding(inode));
-                let unrecorded = caches
-                    .kernel_cache
-                    .moved((directory, old), (*to, new), *exchanged);
-                caches.join([directory, *to]);
-                invalidations.extend(unrecorded.into_iter().filter(|_| passing));
-                if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
-                    caches.cache_negative_entry(directory, old.clone());
-                    caches.update_holding(directory, HoldingEvent::Removed(old));
-                }
-            }
-            ReplyEffect::Link if caches.kernel_cache.is_watched(sent.inode) => {
-                caches.inodes.apply(sent.inode, InodeEvent::Target(body));
-            }
-            ReplyEffect::Listing => {
-                let place = (directory, self.connection);
-                caches.learn_listing(
-                    place,
-                    body,
-                    passing || sent.is_contested,
-                    (sent.sent_at, self.now),
-                );
-            }
-            ReplyEffect::Attributes if passing => {
-                if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
-                    (reply.valid, reply.valid_nanoseconds) = (0, 0);
-                    reply.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
-                }
-            }
-            ReplyEffect::Statx if passing => {
-                if let Ok((reply, _)) = StatxReply::mut_from_prefix(body) {
-                    (reply.valid, reply.valid_nanoseconds) = (0, 0);
-                }
-            }
-            &ReplyEffect::Opened(contents) => {
-                caches.kernel_cache.opened(sent.inode, contents);
-            }
-            ReplyEffect::Permissions { sets_owner } => {
-                if let (true, Ok((reply, _))) = (*sets_owner, AttributesReply::read_from_prefix(body)) {
-                    caches
-                        .accepted_owners
-                        .insert((reply.attributes.uid, reply.attributes.gid));
-                }
-            }
-            ReplyEffect::Attributes => {
-                if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
-                    let lasting = sent.opcode == Opcode::GetAttributes && reply.valid > 0;
-                    let is_read = caches.is_read(sent.inode, &reply.attributes, sent.sent_at);
-                    caches.learn(
-                        sent.inode,
-                        &mut reply.attributes,
-                        lasting,
-                        (sent.sent_at, self.now),
-                    );
-                    caches.kernel_cache.set_watched(sent.inode, reply.valid > 0);
-                    if is_read {
-                        (reply.valid, reply.valid_nanoseconds) = (0, 0);
-                    }
-                }
-            }
-            ReplyEffect::Statx => {
-                if let Ok((reply, _)) = StatxReply::read_from_prefix(body) {
-                    caches.learn_birth(sent.inode, birth_in(&reply.statx));
-                    caches.kernel_cache.set_watched(sent.inode, reply.valid > 0);
-                }
-            }
-            ReplyEffect::Nothing | ReplyEffect::Link | ReplyEffect::Answer(..) => {}
+    /// Caches the attributes in the `body` of a reply. They must not contradict a prediction that the caller's job has seen.
+    fn record_attributes(&mut self, sent: &Forwarded, body: &mut [u8], passing: bool) -> Option<()> {
+        let (reply, _) = AttributesReply::mut_from_prefix(body).ok()?;
+        let (inode, attributes, is_stat) = (
+            sent.inode,
+            &mut reply.attributes,
+            sent.opcode == Opcode::GetAttributes,
+        );
+        let is_read = self.caches.is_read(inode, attributes, sent.sent_at);
+        if !passing {
+            let lasting = is_stat && reply.valid > 0;
+            self.caches
+                .learn(inode, attributes, lasting, (sent.sent_at, self.now));
+            self.caches.kernel_cache.set_watched(inode, reply.valid > 0);
         }
+
+        attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+        let shown = self.inode(inode).shown().filter(|_| is_stat);
+        shown.inspect(|shown| shown.uphold(sent.job(), attributes));
+        if passing || is_read || shown.is_some() || proc_sizes::applies(attributes) {
+            (reply.valid, reply.valid_nanoseconds) = (0, 0);
+        }
+        Some(())
+    }
+
+    /// Like [`record_attributes`](Self::record_attributes) for `STATX`, of which only the birth time is cached.
+    fn record_status(&mut self, sent: &Forwarded, body: &mut [u8], passing: bool) -> Option<()> {
+        let (reply, _) = StatxReply::mut_from_prefix(body).ok()?;
+        let (inode, status) = (sent.inode, &mut reply.statx);
+        if !passing {
+            self.caches.learn_birth(inode, birth_in(status));
+            self.caches.kernel_cache.set_watched(inode, reply.valid > 0);
+        }
+
+        let shown = self.inode(inode).shown();
+        if let Some(shown) = shown.filter(|it| it.job == sent.job() && it.describes(status)) {
+            (status.size, status.ctime) = (shown.status.size, shown.status.ctime);
+        }
+        if passing
+            || shown.is_some()
+            || proc_sizes::matches(status.mode.into(), status.block_size, status.blocks)
+        {
+            (reply.valid, reply.valid_nanoseconds) = (0, 0);
+        }
+        Some(())
     }
 
     fn record_entry(
-        &self,
-        caches: &mut Caches,
-        mount_entries: &mut MountEntries,
+        &mut self,
+        sent: &Forwarded,
         name: Option<&[u8]>,
         body: &mut [u8],
-    ) {
-        let (sent, passing) = (self.sent, self.passing || self.sent.is_contested);
-        let directory = sent.inode;
-        let Ok((entry, rest)) = EntryReply::mut_from_prefix(body) else {
-            return;
-        };
+        (connection, is_doubtful): (usize, bool),
+    ) -> Option<()> {
+        let (caches, directory, is_lookup) = (&mut self.caches, sent.inode, sent.opcode == Opcode::Lookup);
+        let (entry, rest) = EntryReply::mut_from_prefix(body).ok()?;
 
-        if sent.opcode == Opcode::Lookup
-            && sent.is_mounter
-            && let Some(name) = name
-        {
+        if let Some(name) = name.filter(|_| is_lookup && sent.is_mounter) {
             caches.kernel_cache.anchor(directory, name);
             caches.mount_paths.learn(directory, name, entry);
-            if mount_entries.len() < MOUNT_ENTRIES_MAX {
-                mount_entries.insert(entry.inode, (directory, name.into()));
+            if self.mount_entries.len() < MOUNT_ENTRIES_MAX {
+                self.mount_entries.insert(entry.inode, (directory, name.into()));
             }
         }
 
-        let lasting = !passing && sent.opcode == Opcode::Lookup && entry.attributes_valid > 0;
-        if entry.inode != 0 {
-            caches.learn(
-                entry.inode,
-                &mut entry.attributes,
-                lasting,
-                (sent.sent_at, self.now),
-            );
-        }
-        note_entry(&mut caches.kernel_cache, directory, name, entry, passing);
+        let (place, times) = ((directory, name, connection), (sent.sent_at, self.now));
+        caches.learn_entry(place, entry, (is_lookup, is_doubtful), times);
         if let Some(name) = name
             && sent.is_building
             && is_own_device(name, entry)
@@ -331,8 +266,7 @@ impl Success<'_> {
             entry.entry_valid = FOREVER_SECONDS;
         }
 
-        caches.kernel_cache.add_connection(entry.inode, self.connection);
-        if let Some(name) = name.filter(|_| !passing && sent.opcode == Opcode::Lookup) {
+        if let Some(name) = name.filter(|_| is_lookup && !is_doubtful) {
             let is_anchored = || caches.kernel_cache.is_anchored(directory, name);
             let is_fixed = caches.fixed_entries.learn((directory, name), entry, is_anchored);
             if is_fixed && sent.is_building {
@@ -340,14 +274,15 @@ impl Success<'_> {
                 let _is_recorded = caches.kernel_cache.cache_entry(directory, name, entry.inode);
             }
         }
-        caches.expire_if_stale(entry, sent.sent_at);
         if sent.is_building {
             cache_briefly(entry);
         }
+        proc_sizes::expire(entry);
 
         if !rest.is_empty() {
             caches.kernel_cache.opened(entry.inode, Contents::Pages);
         }
+        Some(())
     }
 }
 

@@ -140,10 +140,8 @@ impl Client {
         }
 
         // A change to a name can serve as a lock.
-        use Opcode::{Link, MakeDirectory, MakeNode, RemoveDirectory, Rename, Rename2, SymbolicLink, Unlink};
         if matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait)
-            || matches!(request.opcode, MakeDirectory | MakeNode | Link | SymbolicLink)
-            || matches!(request.opcode, Rename | Rename2 | Unlink | RemoveDirectory)
+            || request.opcode.changes_names() && request.opcode != Opcode::Create
             || matches!(&request.purpose, Purpose::Open(how) if how.is_exclusive)
         {
             self.handle_synchronization();
