@@ -53,7 +53,7 @@ pub enum Entry {
 }
 
 /// A request that the node has reported to the guest as successful, but that home has not answered yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Unconfirmed {
     /// The inodes that the request changes, including the directories whose entries it changes.
     pub changed: Vec<u64>,

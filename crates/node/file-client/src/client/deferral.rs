@@ -51,6 +51,7 @@ use afield_link::shortcuts::Shortcut;
 use afield_linux::{Limit, Pid, Timer};
 use zerocopy::IntoBytes;
 
+use super::opens::open_reply;
 use super::predictions::Bases;
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
@@ -255,7 +256,11 @@ impl Deferral<'_, '_> {
         }
 
         self.client.caches.deny_capabilities(inode);
-        Some([entry.as_bytes(), self.open_reply(inode, flags, true).as_bytes()].concat())
+        // A new file is as empty as a truncated one.
+        let open = self
+            .client
+            .open_deferred(inode, inode, flags | libc::O_TRUNC, None);
+        Some([entry.as_bytes(), open.as_bytes()].concat())
     }
 
     /// Returns false if guests have written the start of `inode`, and it is not that of an ELF file. Only such a program gives `ETXTBSY`
@@ -285,35 +290,13 @@ impl Deferral<'_, '_> {
             return None;
         }
 
-        let (mut known, truncates) = (self.known(inode), flags & libc::O_TRUNC != 0);
+        let (known, handle) = (self.known(inode), assigned_id(&self.header));
         self.commit(None)?;
-        if let Some(attributes) = &mut known {
-            attributes.size = if truncates { 0 } else { attributes.size };
-            self.client.assume(inode, attributes, Validity::Size);
-        }
-        if let (false, [(_, unchanged)]) = (truncates, &self.bases[..]) {
+        let open = self.client.open_deferred(inode, handle, flags, known);
+        if let (0, [(_, unchanged)]) = (flags & libc::O_TRUNC, &self.bases[..]) {
             self.client.assume(inode, unchanged, Validity::Predicted);
         }
-        Some(self.open_reply(inode, flags, truncates).as_bytes().to_vec())
-    }
-
-    fn open_reply(&mut self, inode: u64, flags: i32, is_empty: bool) -> OpenReply {
-        let caches = &mut self.client.caches;
-        caches.kernel_cache.opened(inode, Contents::Pages);
-        let caching = if flags & libc::O_APPEND == 0 {
-            caches.written.begin(inode, is_empty);
-            open_reply_flag::KEEP_CACHE
-        } else if flags & libc::O_ACCMODE == libc::O_WRONLY {
-            open_reply_flag::DIRECT_IO
-        } else {
-            0
-        };
-
-        OpenReply {
-            handle: assigned_id(&self.header),
-            open_flags: open_reply_flag::BEHIND | caching,
-            backing: 0,
-        }
+        Some(open.as_bytes().to_vec())
     }
 
     fn make_directory(&mut self, name: &[u8]) -> Option<Vec<u8>> {
@@ -585,15 +568,9 @@ impl Deferral<'_, '_> {
         let changes_names = self.request.opcode.changes_names();
 
         client.touch(touched);
-        // Prefetched replies that are on their way do not reflect this request.
-        for inode in touched.inodes() {
-            match changes_names {
-                true => client.caches.prefetched.begin_change(inode),
-                false => {
-                    let resources = client.caches.prefetched.mark_modified(inode);
-                    client.release(resources);
-                }
-            }
+        // Prefetched replies that are on their way do not reflect this request. `touch` rejects them only if it changes no name.
+        for inode in touched.inodes().filter(|_| changes_names) {
+            client.caches.prefetched.begin_change(inode);
         }
 
         let is_plain_open = |open: OpenRequest| open.flags as i32 & libc::O_TRUNC == 0;
@@ -615,13 +592,7 @@ impl Deferral<'_, '_> {
             order: self.order,
             changes: client.caches.changes,
         };
-        if client.table.deferred_count() == 0 {
-            client.unconfirmed_since = self.now;
-        }
-        client
-            .table
-            .insert(self.header.unique, Entry::Deferred(unconfirmed));
-        client.outbox.push_back(encode(self.header, &[&self.body]));
+        client.send_deferred(self.header, &self.body, unconfirmed);
         // A new name can serve as a lock.
         adds_name.then(|| client.handle_synchronization());
         Some(())
@@ -707,6 +678,41 @@ impl Client {
             self.opened((request.opcode, exchange.inode()), &how, &mut body);
         }
         exchange.answer(&body)
+    }
+
+    pub(super) fn send_deferred(&mut self, header: RequestHeader, body: &[u8], request: Unconfirmed) {
+        if self.table.deferred_count() == 0 {
+            self.unconfirmed_since = self.now;
+        }
+        self.table.insert(header.unique, Entry::Deferred(request));
+        self.outbox.push_back(encode(header, &[body]));
+    }
+
+    /// Returns the reply to an open that home has yet to execute. `before` has the attributes that the request has made stale.
+    pub(super) fn open_deferred(
+        &mut self,
+        inode: u64,
+        handle: u64,
+        flags: i32,
+        before: Option<Attributes>,
+    ) -> OpenReply {
+        let (truncates, access) = (flags & libc::O_TRUNC != 0, flags & libc::O_ACCMODE);
+        if let Some(mut attributes) = before {
+            attributes.size = if truncates { 0 } else { attributes.size };
+            self.assume(inode, &attributes, Validity::Size);
+        }
+
+        self.caches.kernel_cache.opened(inode, Contents::Pages);
+        let appends = flags & libc::O_APPEND != 0;
+        if access != libc::O_RDONLY && !appends {
+            self.caches.written.begin(inode, truncates);
+        }
+        let caching = match (appends, access) {
+            (false, _) => open_reply_flag::KEEP_CACHE,
+            (true, libc::O_WRONLY) => open_reply_flag::DIRECT_IO,
+            (true, _) => 0,
+        };
+        open_reply(handle, open_reply_flag::BEHIND | caching)
     }
 
     /// Returns whether `inode` is an empty file that `holder` has not made. Such a file has nothing to offer but its name.

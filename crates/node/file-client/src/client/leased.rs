@@ -3,9 +3,8 @@
 use afield_abi::fuse::{
     CreateRequest, FileLock, FileSystemReply, FlushRequest, LOCK_ASYNC, LockReply, LockRequest,
     OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, RequestHeader, SetAttributesRequest,
-    open_reply_flag, release_flag, set_flag,
+    release_flag, set_flag,
 };
-use afield_fuse_device::kernel_cache::Contents;
 use afield_link::deferred::{DEFERRED, Delegation, Scope, assigned_id};
 use afield_link::invalidation::Change;
 use afield_link::lock_leases::{LOCK_LEASE, LOCK_RENEWAL, OPEN_LEASE, database_of};
@@ -15,10 +14,9 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::stages::{Exchange, Step};
 use super::{Client, HomeReply};
-use crate::inodes::{InodeEvent, Validity};
+use crate::inodes::InodeEvent;
 use crate::lock_leases::{BUSY_PAUSE, DENIED_PAUSE, Lease, Usage};
 use crate::locks::flock;
-use crate::request::encode;
 use crate::table::{Entry, Forwarded, PendingOpen, Unconfirmed};
 
 /// The flags with which an open file is not used again, or does not get one that has been used.
@@ -218,55 +216,25 @@ impl Client {
         let handle = assigned_id(&header);
         self.lock_leases.leases.get_mut(&inode)?.usage = Usage::Open(handle);
 
-        let has = |flag: i32| flags as i32 & flag != 0;
         let known = self.known(inode);
         self.track(exchange);
         let changed: Vec<_> = exchange.forwarded.take()?.touched.inodes().collect();
-        if has(libc::O_TRUNC) {
+        if flags as i32 & libc::O_TRUNC != 0 {
             self.apply(inode, InodeEvent::Restamped);
             self.dates.choose(None, (self.caches.changes, 0), now);
             self.announce(true);
         }
-        for &inode in &changed {
-            let resources = self.caches.prefetched.mark_modified(inode);
-            self.release(resources);
-        }
-        if let Some(mut attributes) = known.filter(|_| !changed.is_empty()) {
-            attributes.size = if has(libc::O_TRUNC) { 0 } else { attributes.size };
-            self.assume(inode, &attributes, Validity::Size);
-        }
 
-        if self.table.deferred_count() == 0 {
-            self.unconfirmed_since = now;
-        }
+        let before = known.filter(|_| !changed.is_empty());
         let unconfirmed = Unconfirmed {
             changed,
-            changes_names: false,
-            created: None,
-            parent: None,
-            order: Default::default(),
             changes: self.caches.changes,
+            ..Unconfirmed::default()
         };
-        self.table.insert(header.unique, Entry::Deferred(unconfirmed));
         let open_flags = OPEN_LEASE;
-        self.outbox
-            .push_back(encode(header, &[OpenRequest { flags, open_flags }.as_bytes()]));
+        self.send_deferred(header, OpenRequest { flags, open_flags }.as_bytes(), unconfirmed);
 
-        self.caches.kernel_cache.opened(inode, Contents::Pages);
-        if has(libc::O_ACCMODE) && !has(libc::O_APPEND) {
-            self.caches.written.begin(inode, has(libc::O_TRUNC));
-        }
-        let appends_only =
-            flags as i32 & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND;
-        let mut reply = OpenReply {
-            handle,
-            open_flags: open_reply_flag::BEHIND
-                | match appends_only {
-                    true => open_reply_flag::DIRECT_IO,
-                    false => open_reply_flag::KEEP_CACHE,
-                },
-            backing: 0,
-        };
+        let mut reply = self.open_deferred(inode, handle, flags as i32, before);
         let how = PendingOpen::new(Opcode::Open, flags, now);
         self.opened((Opcode::Open, inode), &how, reply.as_mut_bytes());
         exchange.answer(reply.as_bytes())

@@ -39,7 +39,7 @@ fn cache_flags(is_directory: bool) -> u32 {
     }
 }
 
-fn open_reply(handle: u64, open_flags: u32) -> OpenReply {
+pub(super) fn open_reply(handle: u64, open_flags: u32) -> OpenReply {
     OpenReply {
         handle,
         open_flags,
