@@ -2,8 +2,9 @@
 
 use afield_abi::fuse::{
     Attributes, AttributesReply, EntryReply, GET_HANDLE, GetAttributesRequest, Opcode, OpenReply,
-    ReplyHeader, RequestHeader, SetAttributesRequest, StatxReply, set_flag,
+    ReplyHeader, RequestHeader, SetAttributesRequest, StatxReply, WriteReply, set_flag,
 };
+use afield_link::invalidation::FOREVER_SECONDS;
 use afield_linux::Errno;
 use zerocopy::{FromBytes, IntoBytes, KnownLayout};
 
@@ -105,26 +106,37 @@ pub fn encode(header: RequestHeader, parts: &[&[u8]]) -> Vec<u8> {
     join(header.as_bytes(), parts, length)
 }
 
-/// Builds a header-only reply from a positive errno, or 0 for success.
-pub fn error_reply(unique: u64, errno: Errno) -> Vec<u8> {
+pub(crate) fn reply_header(unique: u64, errno: Errno, body_bytes: usize) -> ReplyHeader {
     ReplyHeader {
-        length: size_of::<ReplyHeader>() as u32,
+        length: (size_of::<ReplyHeader>() + body_bytes) as u32,
         error: -errno.as_raw(),
         unique,
     }
-    .as_bytes()
-    .to_vec()
+}
+
+/// Builds a header-only reply from a positive errno, or 0 for success.
+pub fn error_reply(unique: u64, errno: Errno) -> Vec<u8> {
+    reply_header(unique, errno, 0).as_bytes().to_vec()
 }
 
 /// Builds a successful reply by concatenating `parts`.
 pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
-    let length = size_of::<ReplyHeader>() + parts.iter().map(|part| part.len()).sum::<usize>();
-    let header = ReplyHeader {
-        length: length as u32,
-        error: 0,
-        unique,
-    };
-    join(header.as_bytes(), parts, length)
+    let header = reply_header(unique, Errno::SUCCESS, parts.iter().map(|part| part.len()).sum());
+    join(header.as_bytes(), parts, header.length as usize)
+}
+
+pub(crate) fn write_reply(unique: u64, size: u32) -> Vec<u8> {
+    data_reply(unique, &[WriteReply { size, padding: 0 }.as_bytes()])
+}
+
+/// Returns an entry that the kernel may cache until it is invalidated, but without its attributes.
+pub(crate) fn lasting_entry(inode: u64, attributes: Attributes) -> EntryReply {
+    EntryReply {
+        inode,
+        entry_valid: FOREVER_SECONDS,
+        attributes,
+        ..EntryReply::default()
+    }
 }
 
 fn join(header: &[u8], parts: &[&[u8]], length: usize) -> Vec<u8> {

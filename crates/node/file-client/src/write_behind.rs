@@ -21,15 +21,15 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
-    RequestHeader, SetAttributesRequest, WRITE_BEHIND_ALLOWED, WRITE_LACKS_ROOM, WriteReply, WriteRequest,
-    set_flag, write_flag,
+    SetAttributesRequest, WRITE_BEHIND_ALLOWED, WRITE_LACKS_ROOM, WriteReply, WriteRequest, set_flag,
+    write_flag,
 };
 use afield_fuse_device::tables::HashMap;
 use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Limit, Timer};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::FromBytes;
 
-use crate::request::{Request, data_reply};
+use crate::request::{Request, write_reply};
 
 /// How long a write-behind lease from home lasts. During the lease, a guest's writes to the file may return
 /// before home has executed them.
@@ -208,22 +208,13 @@ impl WriteBehind {
         if let Some(file) = self.files.get_mut(&handle) {
             file.is_renewing = false;
             file.lacks_room = !is_ample && (file.lacks_room || verdict & WRITE_LACKS_ROOM != 0);
-        }
-        if is_ample {
-            if let Some(lease) = self
-                .files
-                .get_mut(&handle)
-                .and_then(|file| file.lease_until.as_mut())
-            {
-                *lease = now + LEASE_DURATION.get();
+            if is_ample {
+                file.lease_until = file.lease_until.and(Some(now + LEASE_DURATION.get()));
             }
-        } else {
-            for lease in self
-                .files
-                .values_mut()
-                .filter_map(|file| file.lease_until.as_mut())
-            {
-                *lease = now;
+        }
+        if !is_ample {
+            for file in self.files.values_mut() {
+                file.lease_until = file.lease_until.and(Some(now));
             }
         }
     }
@@ -352,8 +343,7 @@ impl WriteBehind {
             self.since_ack_request.0 += bytes;
             self.since_ack_request.1 += 1;
         }
-        let at = size_of::<RequestHeader>();
-        if let Some(Ok((record, _))) = request.bytes.get_mut(at..).map(WriteRequest::mut_from_prefix) {
+        if let Some(record) = request.edit::<WriteRequest>() {
             record.write_flags |= flags;
         }
 
@@ -371,14 +361,7 @@ impl WriteBehind {
             handle: record.handle,
             bytes,
         });
-        let reply = WriteReply {
-            size: record.size,
-            padding: 0,
-        };
-        Ok(Some(WriteCompletion::Answer(data_reply(
-            unique,
-            &[reply.as_bytes()],
-        ))))
+        Ok(Some(WriteCompletion::Answer(write_reply(unique, record.size))))
     }
 
     /// Tries to make a FUSE `SETATTR` asynchronous. Returns true if the guest can be answered without waiting
@@ -396,8 +379,7 @@ impl WriteBehind {
             return false;
         };
 
-        let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
-        let Some(Ok((record, _))) = body.map(SetAttributesRequest::mut_from_prefix) else {
+        let Some(record) = request.edit::<SetAttributesRequest>() else {
             return false;
         };
         record.valid |= set_flag::BEHIND;
@@ -495,6 +477,9 @@ impl WriteBehind {
 #[cfg(test)]
 mod tests {
     use afield_abi::fuse::Opcode;
+
+    use afield_abi::fuse::RequestHeader;
+    use zerocopy::IntoBytes;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use zerocopy::IntoBytes;
 use afield_fuse_device::RESERVED_BITS;
 
 use crate::inodes::listing::Listed;
-use crate::request::is_special;
+use crate::request::{is_special, lasting_entry};
 
 /// Maximum length of a file name on Linux.
 const NAME_BYTES_MAX: usize = 255;
@@ -120,10 +120,7 @@ impl Listing {
             return None;
         }
         let Some(at) = self.names.get(name) else {
-            return Some(EntryReply {
-                entry_valid: FOREVER_SECONDS,
-                ..EntryReply::default()
-            });
+            return Some(lasting_entry(0, Default::default()));
         };
         let entry = &mut self.entries[*at].record.entry;
         (entry.inode != 0).then(|| std::mem::take(entry))

@@ -36,7 +36,7 @@ use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequ
 use afield_fuse_device::TRANSFER_BYTES_MAX;
 use afield_fuse_device::kernel_cache::KernelCache;
 use afield_fuse_device::tables::HashMap;
-use afield_link::invalidation::{Change, FOREVER_SECONDS};
+use afield_link::invalidation::Change;
 use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
 use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
@@ -53,6 +53,7 @@ use crate::attribute_changes::AcceptedOwners;
 use crate::inodes::answers::{CAPABILITIES, InodeQuery};
 use crate::inodes::status::birth_after;
 use crate::inodes::{Cause, InodeEvent, Inodes, Validity};
+use crate::request::lasting_entry;
 
 /// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
 /// are treated as just changed or read.
@@ -256,10 +257,7 @@ impl Caches {
     /// Caches the fact that `name` no longer exists in `directory`, after a guest removed it. Home must be
     /// watching the directory for changes.
     pub fn cache_negative_entry(&mut self, directory: u64, name: Box<[u8]>) {
-        let nothing = EntryReply {
-            entry_valid: FOREVER_SECONDS,
-            ..EntryReply::default()
-        };
+        let nothing = lasting_entry(0, Attributes::default());
         let question = prefetch::PrefetchKey::Name(directory, name);
         let answer = Ok(nothing.as_bytes().to_vec());
         if self.may_derive() {

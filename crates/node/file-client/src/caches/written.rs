@@ -11,11 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use afield_abi::fuse::ReplyHeader;
 use afield_fuse_device::tables::HashMap;
 use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, Hash, INLINE_BYTES_MAX, hash};
-use afield_linux::Limit;
+use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
+
+use crate::request::reply_header;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -93,15 +94,7 @@ impl Excerpt {
 
     /// Builds the reply to a read of the range.
     pub(crate) fn to_reply(&self, unique: u64) -> Vec<u8> {
-        let length = (size_of::<ReplyHeader>() + self.size()) as u32;
-        self.join(
-            ReplyHeader {
-                length,
-                error: 0,
-                unique,
-            }
-            .as_bytes(),
-        )
+        self.join(reply_header(unique, Errno::SUCCESS, self.size()).as_bytes())
     }
 
     /// Returns the data with its hash.

@@ -1,13 +1,12 @@
 //! The stages that answer questions about names and inodes from the caches.
 
 use afield_abi::fuse::{
-    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, EntryReply, ROOT_INODE, ReplyHeader,
-    RequestHeader,
+    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, EntryReply, ROOT_INODE, RequestHeader,
 };
 use afield_fuse_device::connections::connection_of;
 use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::FOREVER_SECONDS;
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
@@ -16,13 +15,19 @@ use crate::attribute_changes::is_idle_truncation;
 use crate::caches::effects::note_entry;
 use crate::caches::holdings::is_ordinary;
 use crate::inodes::answers::InodeQuery;
-use crate::request::{basic_reply, data_reply};
+use crate::request::{basic_reply, data_reply, lasting_entry};
 
 /// A directory that is never a lock. pytest tries to make it for each module.
 const BYTECODE_CACHE: &[u8] = b"__pycache__";
 
 fn is_directory(attributes: &Attributes) -> bool {
     attributes.mode & libc::S_IFMT == libc::S_IFDIR
+}
+
+fn repeated(earlier: &EntryReply, entry_valid: u64) -> EntryReply {
+    let mut entry = lasting_entry(earlier.inode, earlier.attributes);
+    (entry.entry_valid, entry.attributes.flags) = (entry_valid, 0);
+    entry
 }
 
 impl Client {
@@ -48,10 +53,7 @@ impl Client {
         }
 
         let (caches, now) = (&mut self.caches, self.now);
-        let mut entry = EntryReply {
-            entry_valid: FOREVER_SECONDS,
-            ..EntryReply::default()
-        };
+        let mut entry = lasting_entry(0, Attributes::default());
         let known = caches.kernel_cache.lasting_entry(directory, name);
         if caches
             .recent(directory, now)
@@ -78,8 +80,7 @@ impl Client {
                 }
             }
         }
-        self.entry_reply(&exchange.request.header, &entry)
-            .map(Step::Reply)
+        self.answer_lookup(exchange, &entry)
     }
 
     /// Answers the lookup with which the kernel rechecks a cached directory before it fails a `mkdir` of that name, as
@@ -100,52 +101,45 @@ impl Client {
             return None;
         }
 
-        let entry = EntryReply {
-            inode,
-            entry_valid: FOREVER_SECONDS,
-            attributes,
-            ..EntryReply::default()
-        };
         match exchange.context.call {
             None => Some(Step::Ask(Question::Call)),
-            Some(CallKind::MakesDirectory) => self
-                .entry_reply(&exchange.request.header, &entry)
-                .map(Step::Reply),
+            Some(CallKind::MakesDirectory) => self.answer_lookup(exchange, &lasting_entry(inode, attributes)),
             Some(_) => None,
         }
     }
 
     pub(super) fn look_up_fixed(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let entry = self
-            .caches
-            .fixed_entries
-            .get(exchange.inode(), exchange.request.name().ok()?);
+        let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
+        let entry = self.caches.fixed_entries.get(directory, name);
         let entry = entry.filter(|_| !exchange.context.is_mounter)?;
-        let mut reply = self.repeat_lookup(&exchange.request.header, &entry)?;
 
         // Every path through `/proc/self` begins with this lookup, so the kernel may keep it for a second.
-        let names = &mut self.caches.kernel_cache;
-        if (exchange.inode(), exchange.request.name()) == (ROOT_INODE, Ok(b"proc"))
-            && let Ok((entry, _)) = EntryReply::mut_from_prefix(&mut reply[size_of::<ReplyHeader>()..])
-            && names.cache_entry(ROOT_INODE, b"proc", entry.inode)
-        {
-            entry.entry_valid = 1;
-        }
-        Some(Step::Reply(reply))
+        let seconds = u64::from((directory, name) == (ROOT_INODE, b"proc"));
+        self.repeat_entry(exchange, &entry, seconds)
+    }
+
+    /// Like [`repeat_lookup`](Self::repeat_lookup), but lets the kernel cache the name for this many `seconds`.
+    pub(super) fn repeat_entry(
+        &mut self,
+        exchange: &Exchange<'_, '_>,
+        entry: &EntryReply,
+        seconds: u64,
+    ) -> Option<Step> {
+        let (names, name) = (&mut self.caches.kernel_cache, exchange.request.name().ok()?);
+        let is_cached = seconds > 0
+            && names.is_known(entry.inode)
+            && names.cache_entry(exchange.inode(), name, entry.inode);
+        self.answer_lookup(exchange, &repeated(entry, if is_cached { seconds } else { 0 }))
     }
 
     /// Builds an uncacheable reply to a lookup from `entry`, an earlier reply by home. Returns `None` if the kernel has
     /// forgotten the inode since.
     pub fn repeat_lookup(&mut self, lookup: &RequestHeader, entry: &EntryReply) -> Option<Vec<u8>> {
-        let uncacheable = EntryReply {
-            inode: entry.inode,
-            attributes: Attributes {
-                flags: 0,
-                ..entry.attributes
-            },
-            ..EntryReply::default()
-        };
-        self.entry_reply(lookup, &uncacheable)
+        self.entry_reply(lookup, &repeated(entry, 0))
+    }
+
+    fn answer_lookup(&mut self, exchange: &Exchange<'_, '_>, entry: &EntryReply) -> Option<Step> {
+        self.entry_reply(&exchange.request.header, entry).map(Step::Reply)
     }
 
     fn entry_reply(&mut self, lookup: &RequestHeader, entry: &EntryReply) -> Option<Vec<u8>> {

@@ -1,12 +1,13 @@
 //! Applies the changes that home reports.
 
-use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, RequestHeader};
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, RequestHeader};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::deferred::Delegation;
 use afield_link::invalidation::{Change, FreshAttributes, Invalidations};
 
 use super::Client;
 use crate::inodes::InodeEvent;
+use crate::request::lasting_entry;
 
 impl Client {
     /// Handles an [`Invalidate`](afield_link::frame::Kind::Invalidate) frame.
@@ -77,12 +78,7 @@ impl Client {
         mut attributes: Attributes,
     ) -> Option<Vec<u8>> {
         attributes.size = attributes.size.max(self.inode(inode).own_size());
-        let entry = EntryReply {
-            inode,
-            attributes,
-            ..EntryReply::default()
-        };
-        self.repeat_lookup(lookup, &entry)
+        self.repeat_lookup(lookup, &lasting_entry(inode, attributes))
     }
 
     /// Makes the kernel drop its pages of the given files before the next frame is handled.

@@ -45,7 +45,6 @@ use afield_link::deferred::{
     ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope, Subjects,
     assigned_id, is_metadata,
 };
-use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Limit, Pid, Timer};
@@ -63,7 +62,7 @@ use crate::dates::Date;
 use crate::inodes::holding::{Held, Holder, HoldingEvent};
 use crate::inodes::status::birth_after;
 use crate::inodes::{Cause, InodeEvent, Validity};
-use crate::request::{Request, encode};
+use crate::request::{Request, encode, lasting_entry};
 use crate::spares::Order;
 use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
 
@@ -167,11 +166,7 @@ impl Deferral<'_, '_> {
             mode,
             size: 0,
             blocks: 0,
-            links: if mode & libc::S_IFMT == libc::S_IFDIR {
-                2
-            } else {
-                1
-            },
+            links: 1 + u32::from(mode & libc::S_IFMT == libc::S_IFDIR),
             uid: self.header.uid,
             gid: self.header.gid,
             ..parent.attributes
@@ -186,12 +181,7 @@ impl Deferral<'_, '_> {
         caches.update_holding(directory, HoldingEvent::Added(name));
         caches.hold_new((directory, inode), self.holder, &attributes);
 
-        let mut entry = EntryReply {
-            inode,
-            entry_valid: FOREVER_SECONDS,
-            attributes,
-            ..EntryReply::default()
-        };
+        let mut entry = lasting_entry(inode, attributes);
         note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
         caches
             .kernel_cache
@@ -327,18 +317,12 @@ impl Deferral<'_, '_> {
     /// Returns whether home has allowed links to `inode` on `mount`, and no guest is changing that file. Home could otherwise
     /// make a copy that lacks the change.
     fn is_source(&self, inode: u64, mount: u8) -> bool {
-        let Client {
-            caches,
-            table,
-            write_behind,
-            ..
-        } = &*self.client;
         let changes = |touched: &Modifications| {
             touched.is_all() || touched.causes().any(|it| it.0 == inode && it.1 != Cause::Linked)
         };
-        caches.sources.mount(inode) == Some(mount)
-            && !write_behind.is_open(inode)
-            && !table.in_flight().any(|sent| changes(&sent.touched))
+        self.client.caches.sources.mount(inode) == Some(mount)
+            && !self.client.write_behind.is_open(inode)
+            && !self.client.table.in_flight().any(|sent| changes(&sent.touched))
     }
 
     fn link(&mut self, name: &[u8]) -> Option<Vec<u8>> {
@@ -368,16 +352,10 @@ impl Deferral<'_, '_> {
         let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
         caches.update_holding(directory, HoldingEvent::Added(name));
         let is_cached = caches.kernel_cache.linked((directory, name), inode, connection);
-        let entry = EntryReply {
-            inode,
-            entry_valid: if is_cached && attributes.inode & ASSIGNED == 0 {
-                FOREVER_SECONDS
-            } else {
-                0
-            },
-            attributes,
-            ..EntryReply::default()
-        };
+        let mut entry = lasting_entry(inode, attributes);
+        if !is_cached || attributes.inode & ASSIGNED != 0 {
+            entry.entry_valid = 0;
+        }
         Some(entry.as_bytes().to_vec())
     }
 
@@ -446,12 +424,7 @@ impl Deferral<'_, '_> {
         let is_file = self.held(inode).is_none_or(|it| it.kind() == libc::S_IFREG);
 
         // Even a file that the job has made may be a token that it has put back, and that another process has taken since.
-        let last = self
-            .client
-            .caches
-            .inodes
-            .get(inode)
-            .attributes(Validity::Size, None);
+        let last = self.client.inode(inode).attributes(Validity::Size, None);
         self.claim(CLAIMS_NAME, last.is_none_or(|it| is_empty_file(&it)) && is_file);
         self.name_subjects(None, Some(inode));
         self.commit(None)?;

@@ -14,7 +14,7 @@ use super::{Client, HomeReply};
 use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::inodes::Cause;
 use crate::inodes::answers::{CAPABILITIES, InodeQuery};
-use crate::request::{Request, data_reply, encode};
+use crate::request::{Request, encode, write_reply};
 use crate::write_behind::WriteCompletion;
 
 #[derive(Debug, Default)]
@@ -108,11 +108,7 @@ impl Client {
             .choose(None, (self.caches.changes, write.size as usize), self.now);
         self.caches.written.forget(header.inode);
 
-        let reply = WriteReply {
-            size: write.size,
-            padding: 0,
-        };
-        self.reply(data_reply(header.unique, &[reply.as_bytes()]));
+        self.reply(write_reply(header.unique, write.size));
         Some(())
     }
 

@@ -6,10 +6,9 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use afield_abi::fuse::{EntryReply, ForgetOne, ROOT_INODE, ReplyHeader, edit_entries};
+use afield_abi::fuse::{EntryReply, ForgetOne, ROOT_INODE, edit_entries};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::invalidation::FOREVER_SECONDS;
-use zerocopy::FromBytes;
 
 use super::Client;
 use super::stages::{Exchange, Step};
@@ -108,13 +107,6 @@ impl Client {
     pub(super) fn look_up_pinned(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
         let entry = self.caches.mount_paths.pinned(directory, name)?;
-        let mut reply = self.repeat_lookup(&exchange.request.header, &entry)?;
-
-        if let Ok((entry, _)) = EntryReply::mut_from_prefix(&mut reply[size_of::<ReplyHeader>()..])
-            && self.caches.kernel_cache.cache_entry(directory, name, entry.inode)
-        {
-            entry.entry_valid = FOREVER_SECONDS;
-        }
-        Some(Step::Reply(reply))
+        self.repeat_entry(exchange, &entry, FOREVER_SECONDS)
     }
 }

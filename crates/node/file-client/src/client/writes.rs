@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use afield_abi::fuse::{
-    Attributes, CopyRangeRequest, RequestHeader, SetAttributesRequest, WriteReply, WriteRequest, write_flag,
+    Attributes, CopyRangeRequest, RequestHeader, SetAttributesRequest, WriteRequest, write_flag,
 };
 use afield_fuse_device::connections::connection_of;
 use afield_link::contents::INLINE_BYTES_MAX;
@@ -19,7 +19,7 @@ use crate::attribute_changes::{attributes_after, sets_owner};
 use crate::caches::effects::ReplyEffect;
 use crate::caches::touched::Modifications;
 use crate::inodes::{Cause, Validity};
-use crate::request::{Request, basic_reply, encode};
+use crate::request::{Request, basic_reply, encode, write_reply};
 use crate::table::Purpose;
 use crate::write_behind::WriteCompletion;
 
@@ -118,11 +118,7 @@ impl Client {
             self.withhold_header(inode, part);
         }
 
-        let reply = WriteReply {
-            size: record.size,
-            padding: 0,
-        };
-        exchange.answer(reply.as_bytes())
+        Some(Step::Reply(write_reply(header.unique, record.size)))
     }
 
     /// Sends a request that [`Self::write_modified_ranges`] has made.
