@@ -50,14 +50,7 @@ pub enum PrefetchKey {
     /// A request for a symbolic link's target.
     Link(u64),
     /// A read-only FUSE `OPEN` or `OPENDIR` request.
-    Open {
-        /// The inode of the file or directory.
-        inode: u64,
-        /// The file is opened for execution.
-        executes: bool,
-        /// The inode is opened as a directory.
-        directory: bool,
-    },
+    Open(OpenKey),
     /// An access check or extended attribute lookup on an inode.
     Query(u64, InodeQuery),
     /// A request for all entries of the directory with this inode.
@@ -68,29 +61,23 @@ impl PrefetchKey {
     /// Builds the cache key for a FUSE reply that home has sent in advance. `question` describes the request
     /// that home expects a guest to make.
     pub fn from_wire(question: &prefetch::PrefetchedRequest<'_>) -> Self {
+        use prefetch::PrefetchedRequest as Wire;
         match *question {
-            prefetch::PrefetchedRequest::Name { directory, name } => Self::Name(directory, name.into()),
-            prefetch::PrefetchedRequest::MountName { directory, name } => {
-                Self::MountName(directory, name.into())
-            }
-            prefetch::PrefetchedRequest::Link { inode } => Self::Link(inode),
-            prefetch::PrefetchedRequest::Open {
+            Wire::Name { directory, name } => Self::Name(directory, name.into()),
+            Wire::MountName { directory, name } => Self::MountName(directory, name.into()),
+            Wire::Link { inode } => Self::Link(inode),
+            Wire::Open {
                 inode,
                 executes,
                 directory,
-            } => Self::Open {
-                inode,
-                executes,
-                directory,
-            },
-            prefetch::PrefetchedRequest::Status { inode } => Self::Status(inode),
-            prefetch::PrefetchedRequest::Attributes { inode } => Self::Attributes(inode),
-            prefetch::PrefetchedRequest::Access { inode, mask } => {
-                Self::Query(inode, InodeQuery::Access(mask))
-            }
-            prefetch::PrefetchedRequest::Xattr { inode, name } => {
-                Self::Query(inode, InodeQuery::Extended(name.into()))
-            }
+            } => Self::Open(OpenKey {
+                flags: if executes { OPEN_FOR_EXECUTION } else { 0 },
+                ..OpenKey::plain(inode, directory)
+            }),
+            Wire::Status { inode } => Self::Status(inode),
+            Wire::Attributes { inode } => Self::Attributes(inode),
+            Wire::Access { inode, mask } => Self::Query(inode, InodeQuery::Access(mask)),
+            Wire::Xattr { inode, name } => Self::Query(inode, InodeQuery::Extended(name.into())),
         }
     }
 
@@ -108,11 +95,7 @@ impl PrefetchKey {
             Opcode::ReadLink => Some(Self::Link(inode)),
             Opcode::GetAttributes => Some(Self::Attributes(inode)),
             Opcode::Statx => Wanted::by(request).map(|_| Self::Status(inode)),
-            Opcode::Open | Opcode::OpenDirectory => way.map(|way| Self::Open {
-                inode,
-                executes: way.flags & OPEN_FOR_EXECUTION != 0,
-                directory: way.directory,
-            }),
+            Opcode::Open | Opcode::OpenDirectory => way.map(Self::Open),
             _ => InodeQuery::of(request).map(|question| Self::Query(inode, question)),
         }
     }
@@ -125,18 +108,22 @@ impl PrefetchKey {
             | Self::Link(inode)
             | Self::Status(inode)
             | Self::Attributes(inode)
-            | Self::Open { inode, .. }
+            | Self::Open(OpenKey { inode, .. })
             | Self::Query(inode, _)
             | Self::Names(inode) => *inode,
         }
     }
 
+    /// Returns the directory and the name of a lookup.
+    fn entry(&self) -> Option<(u64, &[u8])> {
+        match self {
+            Self::Name(directory, name) | Self::MountName(directory, name) => Some((*directory, name)),
+            _ => None,
+        }
+    }
+
     fn bytes(&self) -> usize {
-        size_of::<Self>()
-            + match self {
-                Self::Name(_, name) | Self::MountName(_, name) => name.len(),
-                _ => 0,
-            }
+        size_of::<Self>() + self.entry().map_or(0, |(_, name)| name.len())
     }
 }
 
@@ -209,7 +196,7 @@ impl CacheEntry {
     /// cached lookups.
     fn inodes(&self) -> HashSet<u64> {
         let mut inodes = HashSet::default();
-        if !matches!(self.question, PrefetchKey::Name(..) | PrefetchKey::MountName(..)) {
+        if self.question.entry().is_none() {
             inodes.insert(self.question.inode());
         }
         inodes.extend(self.resource.inode());
@@ -230,6 +217,16 @@ impl CacheEntry {
 
     fn bytes(&self) -> usize {
         2 * self.question.bytes() + size_of::<Self>() + self.payload.bytes()
+    }
+}
+
+/// Removes prefetched reply `number` from the set of replies about `inode`.
+fn unindex(index: &mut HashMap<u64, BTreeSet<u64>>, inode: u64, number: u64) {
+    if index
+        .get_mut(&inode)
+        .is_some_and(|about| about.remove(&number) && about.is_empty())
+    {
+        index.remove(&inode);
     }
 }
 
@@ -284,13 +281,7 @@ impl PrefetchCache {
         answer: Answer,
         brought: HomeResource,
     ) -> Vec<HomeResource> {
-        self.enter(CacheEntry {
-            question,
-            payload: Payload::Answer(answer),
-            resource: brought,
-            source: self.arriving.unwrap_or(Shortcut::OwnChanges),
-            since: self.now,
-        })
+        self.enter(question, Payload::Answer(answer), brought)
     }
 
     /// Caches a directory listing that home has sent in advance. If any cache entries are evicted or
@@ -303,23 +294,19 @@ impl PrefetchCache {
         for inode in &own {
             listing.invalidate(*inode);
         }
-        let mut back = self.enter(CacheEntry {
-            question: PrefetchKey::Names(directory),
-            payload: Payload::Listing(listing),
-            resource: HomeResource::Nothing,
-            source: self.arriving.unwrap_or(Shortcut::OwnChanges),
-            since: self.now,
-        });
+        let key = PrefetchKey::Names(directory);
+        let mut back = self.enter(key, Payload::Listing(listing), HomeResource::Nothing);
         back.extend(own.into_iter().map(HomeResource::Inode));
         back
     }
 
+    fn peek(&self, question: &PrefetchKey) -> Option<&Payload> {
+        Some(&self.held.get(self.numbers.get(question)?)?.payload)
+    }
+
     /// Returns the attributes in a prefetched reply, which stays in the cache.
     pub fn attributes(&self, inode: u64) -> Option<Attributes> {
-        let entry = self
-            .held
-            .get(self.numbers.get(&PrefetchKey::Attributes(inode))?)?;
-        let Payload::Answer(Ok(body)) = &entry.payload else {
+        let Payload::Answer(Ok(body)) = self.peek(&PrefetchKey::Attributes(inode))? else {
             return None;
         };
         Some(AttributesReply::read_from_bytes(body).ok()?.attributes)
@@ -327,8 +314,7 @@ impl PrefetchCache {
 
     /// Returns the prefetched listing of `directory`, without counting that as a use.
     pub fn peek_listing(&self, directory: u64) -> Option<&Listing> {
-        let entry = self.held.get(self.numbers.get(&PrefetchKey::Names(directory))?)?;
-        match &entry.payload {
+        match self.peek(&PrefetchKey::Names(directory))? {
             Payload::Listing(listing) => Some(listing),
             Payload::Answer(_) => None,
         }
@@ -340,20 +326,29 @@ impl PrefetchCache {
         self.held.len() < ANSWERS_MAX.get() && self.bytes + ENTRY_BYTES_MAX <= BYTES_MAX.get()
     }
 
-    fn enter(&mut self, held: CacheEntry) -> Vec<HomeResource> {
+    fn enter(
+        &mut self,
+        question: PrefetchKey,
+        payload: Payload,
+        resource: HomeResource,
+    ) -> Vec<HomeResource> {
+        let held = CacheEntry {
+            question,
+            payload,
+            resource,
+            source: self.arriving.unwrap_or(Shortcut::OwnChanges),
+            since: self.now,
+        };
         let is_own = |inode: &u64| self.is_modified(*inode);
         if is_own(&held.question.inode()) || held.resource.inode().as_ref().is_some_and(is_own) {
             return held.into_resources();
         }
-        let mut back = Vec::new();
-        if let Some(number) = self.numbers.get(&held.question) {
-            back.extend(self.evict(*number));
-        }
+        let mut back = self.evict(self.numbers.get(&held.question).copied());
         self.insert(held);
         while (self.bytes > BYTES_MAX.get() || self.held.len() > ANSWERS_MAX.get())
             && let Some((oldest, _)) = self.held.first_key_value()
         {
-            back.extend(self.evict(*oldest));
+            back.extend(self.evict([*oldest]));
         }
         back
     }
@@ -368,7 +363,7 @@ impl PrefetchCache {
         for inode in held.inodes() {
             self.by_inode.entry(inode).or_default().insert(number);
         }
-        if let PrefetchKey::Name(directory, _) | PrefetchKey::MountName(directory, _) = held.question {
+        if let Some((directory, _)) = held.question.entry() {
             self.names.entry(directory).or_default().insert(number);
         }
         self.bytes += held.bytes();
@@ -381,15 +376,10 @@ impl PrefetchCache {
         self.bytes -= held.bytes();
         self.numbers.remove(&held.question);
         for inode in held.inodes() {
-            self.unindex(inode, number);
+            unindex(&mut self.by_inode, inode, number);
         }
-        if let PrefetchKey::Name(directory, _) | PrefetchKey::MountName(directory, _) = held.question
-            && let Some(names) = self.names.get_mut(&directory)
-        {
-            names.remove(&number);
-            if names.is_empty() {
-                self.names.remove(&directory);
-            }
+        if let Some((directory, _)) = held.question.entry() {
+            unindex(&mut self.names, directory, number);
         }
         Some(held)
     }
@@ -397,25 +387,12 @@ impl PrefetchCache {
     /// Drops the opens of files that can change unreported. Returns what home must release.
     pub fn drop_single_use(&mut self) -> Vec<HomeResource> {
         let numbers = std::mem::take(&mut self.single_use);
-        numbers
-            .into_iter()
-            .flat_map(|number| self.evict(number))
-            .collect()
+        self.evict(numbers)
     }
 
-    fn evict(&mut self, number: u64) -> Vec<HomeResource> {
-        self.remove(number)
-            .map_or_else(Vec::new, CacheEntry::into_resources)
-    }
-
-    /// Removes prefetched reply `number` from the set of replies about `inode`.
-    fn unindex(&mut self, inode: u64, number: u64) {
-        if let Some(about) = self.by_inode.get_mut(&inode) {
-            about.remove(&number);
-            if about.is_empty() {
-                self.by_inode.remove(&inode);
-            }
-        }
+    fn evict(&mut self, numbers: impl IntoIterator<Item = u64>) -> Vec<HomeResource> {
+        let held = numbers.into_iter().filter_map(|number| self.remove(number));
+        held.flat_map(CacheEntry::into_resources).collect()
     }
 
     /// Removes and returns the reply that home sent in advance for the FUSE request `question`. The caller
@@ -424,18 +401,10 @@ impl PrefetchCache {
         let number = match (self.numbers.get(question), question) {
             (Some(number), _) => *number,
             // A file opened for execution and reading also satisfies a plain read-only open.
-            (
-                None,
-                PrefetchKey::Open {
-                    inode,
-                    executes: false,
-                    directory: false,
-                },
-            ) => *self.numbers.get(&PrefetchKey::Open {
-                inode: *inode,
-                executes: true,
-                directory: false,
-            })?,
+            (None, &PrefetchKey::Open(key)) if !key.directory => {
+                let flags = OPEN_FOR_EXECUTION;
+                *self.numbers.get(&PrefetchKey::Open(OpenKey { flags, ..key }))?
+            }
             (None, PrefetchKey::Name(directory, name)) => return self.take_listed(*directory, name),
             _ => return None,
         };
@@ -473,10 +442,7 @@ impl PrefetchCache {
             .iter()
             .filter(|(_, held)| matches!(held.question, PrefetchKey::MountName(..)));
         let numbers: Vec<u64> = for_mounts.map(|(number, _)| *number).collect();
-        numbers
-            .into_iter()
-            .flat_map(|number| self.evict(number))
-            .collect()
+        self.evict(numbers)
     }
 
     fn note_use(&mut self, inode: u64) {
@@ -514,7 +480,7 @@ impl PrefetchCache {
         let entry = listing.take(name)?;
         let others = listing.inodes().any(|inode| inode == entry.inode);
         if entry.inode != directory && !others {
-            self.unindex(entry.inode, number);
+            unindex(&mut self.by_inode, entry.inode, number);
         }
         self.note_use(directory);
         Some(Ok(entry.as_bytes().to_vec()))
@@ -529,7 +495,7 @@ impl PrefetchCache {
         let left: HashSet<u64> = listing.inodes().collect();
         for inode in given {
             if inode != directory && !left.contains(&inode) {
-                self.unindex(inode, number);
+                unindex(&mut self.by_inode, inode, number);
             }
         }
         Some(body)
@@ -566,9 +532,9 @@ impl PrefetchCache {
                 Some((directory, Payload::Listing(listing))) if directory != inode => {
                     let count = listing.invalidate(inode);
                     back.extend(std::iter::repeat_n(HomeResource::Inode(inode), count));
-                    self.unindex(inode, number);
+                    unindex(&mut self.by_inode, inode, number);
                 }
-                _ => back.extend(self.evict(number)),
+                _ => back.extend(self.evict([number])),
             }
         }
         back
@@ -578,9 +544,7 @@ impl PrefetchCache {
     /// held, to be released at home.
     pub fn invalidate(&mut self, inode: u64) -> Vec<HomeResource> {
         let mut back = self.drop_where(inode, |_| true);
-        for number in self.names.get(&inode).cloned().unwrap_or_default() {
-            back.extend(self.evict(number));
-        }
+        back.extend(self.evict(self.names.get(&inode).cloned().unwrap_or_default()));
         back
     }
 
@@ -591,9 +555,7 @@ impl PrefetchCache {
     pub fn invalidate_name(&mut self, directory: u64, name: &[u8]) -> Vec<HomeResource> {
         let mut back = self.drop_where(directory, |question| *question != PrefetchKey::Names(directory));
         for key in [PrefetchKey::Name, PrefetchKey::MountName] {
-            if let Some(number) = self.numbers.get(&key(directory, name.into())) {
-                back.extend(self.evict(*number));
-            }
+            back.extend(self.evict(self.numbers.get(&key(directory, name.into())).copied()));
         }
 
         let Some(number) = self.numbers.get(&PrefetchKey::Names(directory)).copied() else {
@@ -617,10 +579,10 @@ impl PrefetchCache {
         if let Some(inode) = inode
             && !is_left
         {
-            self.unindex(inode, number);
+            unindex(&mut self.by_inode, inode, number);
         }
         if is_long {
-            back.extend(self.evict(number));
+            back.extend(self.evict([number]));
         }
         back
     }

@@ -25,17 +25,12 @@ impl Client {
     /// that change. Many tools make their cache directory before they list its parent.
     pub(super) fn keep_prefetched_directory(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         self.holding_job(exchange).filter(|_| !self.gate.is_behind())?;
-        let (inode, directory) = (exchange.inode(), true);
-        let question = PrefetchKey::Open {
-            inode,
-            executes: false,
-            directory,
-        };
-        let body = self.caches.prefetched.take(&question)?.ok()?;
+        let key = OpenKey::plain(exchange.inode(), true);
+        let body = self.caches.prefetched.take(&PrefetchKey::Open(key))?.ok()?;
         let (open, _) = OpenReply::read_from_prefix(&body).ok()?;
 
-        self.caches.kernel_cache.opened(inode, Contents::Listing);
-        self.keep_unused(OpenKey::plain(inode, directory), &open, true);
+        self.caches.kernel_cache.opened(key.inode, Contents::Listing);
+        self.keep_unused(key, &open, true);
         None
     }
 

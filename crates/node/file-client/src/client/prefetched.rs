@@ -65,7 +65,7 @@ impl Client {
                         unused.push(resource);
                         continue;
                     }
-                    if let (PrefetchKey::Open { inode, .. }, Ok(body)) = (&key, &mut answer) {
+                    if let (PrefetchKey::Open(OpenKey { inode, .. }), Ok(body)) = (&key, &mut answer) {
                         self.reload_contents(*inode, body);
                         self.register_contents(*inode, body)?;
                     }
@@ -216,66 +216,38 @@ fn checked(
         return Err(malformed());
     }
 
-    match (question, result) {
+    let (mut answer, mut resource) = (result.map(<[u8]>::to_vec), HomeResource::Nothing);
+    let lasts = |valid, mode| valid == FOREVER_SECONDS && !is_special(mode);
+    let is_usable = match (question, &mut answer) {
         (PrefetchKey::Name(..) | PrefetchKey::MountName(..), Ok(body)) => {
             let entry = EntryReply::read_from_bytes(body).map_err(|_| malformed())?;
-            let lasts = entry.entry_valid == FOREVER_SECONDS
-                && (entry.inode == 0 || entry.attributes_valid == FOREVER_SECONDS);
-            let is_usable =
-                lasts && !is_special(entry.attributes.mode) || matches!(question, PrefetchKey::MountName(..));
-            if !is_usable || entry.inode & RESERVED_BITS != 0 {
-                return Err(malformed());
+            if entry.inode != 0 {
+                resource = HomeResource::Inode(entry.inode);
             }
-            let brought = match entry.inode {
-                0 => HomeResource::Nothing,
-                inode => HomeResource::Inode(inode),
-            };
-            Ok((Ok(body.to_vec()), brought))
+            let is_lasting = lasts(entry.entry_valid, entry.attributes.mode)
+                && (entry.inode == 0 || entry.attributes_valid == FOREVER_SECONDS);
+            (is_lasting || matches!(question, PrefetchKey::MountName(..))) && entry.inode & RESERVED_BITS == 0
         }
-        (PrefetchKey::MountName(..), Err(errno @ (Errno::ENOENT | Errno::EACCES))) => {
-            Ok((Err(errno), HomeResource::Nothing))
-        }
-        (PrefetchKey::Link(_), Ok(body)) if (1..=LINK_BYTES_MAX).contains(&body.len()) => {
-            Ok((Ok(body.to_vec()), HomeResource::Nothing))
-        }
+        (PrefetchKey::MountName(..), Err(errno)) => matches!(*errno, Errno::ENOENT | Errno::EACCES),
+        (PrefetchKey::Link(_), Ok(body)) => (1..=LINK_BYTES_MAX).contains(&body.len()),
         (PrefetchKey::Status(_), Ok(body)) => {
             // Home omits trailing zero bytes.
-            let mut whole = [0; size_of::<StatxReply>()];
-            let start = whole.get_mut(..body.len()).ok_or_else(malformed)?;
-            start.copy_from_slice(body);
-            let reply = StatxReply::read_from_bytes(&whole).map_err(|_| malformed())?;
-            match reply.valid == FOREVER_SECONDS && !is_special(reply.statx.mode.into()) {
-                true => Ok((Ok(whole.to_vec()), HomeResource::Nothing)),
-                false => Err(malformed()),
-            }
+            body.resize(body.len().max(size_of::<StatxReply>()), 0);
+            StatxReply::read_from_bytes(body).is_ok_and(|it| lasts(it.valid, it.statx.mode.into()))
         }
         (PrefetchKey::Attributes(_), Ok(body)) => {
-            let reply = AttributesReply::read_from_bytes(body).map_err(|_| malformed())?;
-            match reply.valid == FOREVER_SECONDS && !is_special(reply.attributes.mode) {
-                true => Ok((Ok(body.to_vec()), HomeResource::Nothing)),
-                false => Err(malformed()),
-            }
+            AttributesReply::read_from_bytes(body).is_ok_and(|it| lasts(it.valid, it.attributes.mode))
         }
-        (PrefetchKey::Open { inode, directory, .. }, Ok(body)) => {
-            let (inode, directory) = (*inode, *directory);
+        (PrefetchKey::Open(key), Ok(body)) => {
             let (open, encoded) = OpenReply::read_from_prefix(body).map_err(|_| malformed())?;
-            if open.open_flags & open_reply_flag::KEEP_CACHE == 0 || directory && !encoded.is_empty() {
-                return Err(malformed());
-            }
-            let brought = HomeResource::Open(open.handle, OpenKey::plain(inode, directory));
-            Ok((Ok(body.to_vec()), brought))
+            resource = HomeResource::Open(open.handle, OpenKey::plain(key.inode, key.directory));
+            open.open_flags & open_reply_flag::KEEP_CACHE != 0 && (!key.directory || encoded.is_empty())
         }
-        (PrefetchKey::Query(_, question), result) => {
-            let errno = match result {
-                Ok([]) => Errno::SUCCESS,
-                Ok(_) => return Err(malformed()),
-                Err(errno) => errno,
-            };
-            match question.is_cacheable_result(errno) {
-                true => Ok((result.map(<[u8]>::to_vec), HomeResource::Nothing)),
-                false => Err(malformed()),
-            }
+        (PrefetchKey::Query(_, query), Ok(body)) => {
+            body.is_empty() && query.is_cacheable_result(Errno::SUCCESS)
         }
-        _ => Err(malformed()),
-    }
+        (PrefetchKey::Query(_, query), Err(errno)) => query.is_cacheable_result(*errno),
+        _ => false,
+    };
+    is_usable.then_some((answer, resource)).ok_or_else(malformed)
 }

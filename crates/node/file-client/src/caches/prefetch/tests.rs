@@ -9,11 +9,9 @@ fn name(directory: u64, name: &str) -> PrefetchKey {
 }
 
 fn open(inode: u64, executes: bool) -> PrefetchKey {
-    PrefetchKey::Open {
-        inode,
-        executes,
-        directory: false,
-    }
+    let mut key = OpenKey::plain(inode, false);
+    key.flags = if executes { OPEN_FOR_EXECUTION } else { 0 };
+    PrefetchKey::Open(key)
 }
 
 fn file(inode: u64, handle: u64) -> HomeResource {
