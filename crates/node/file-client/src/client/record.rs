@@ -208,7 +208,8 @@ impl Client {
         attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
         let shown = self.inode(inode).shown().filter(|_| is_stat);
         shown.inspect(|shown| shown.uphold(sent.job(), attributes));
-        if passing || is_read || shown.is_some() || proc_sizes::applies(attributes) {
+        let is_overtaken = self.is_overtaken(sent, attributes.mode);
+        if passing || is_read || is_overtaken || shown.is_some() || proc_sizes::applies(attributes) {
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
         Some(())
@@ -228,12 +229,21 @@ impl Client {
             (status.size, status.ctime) = (shown.status.size, shown.status.ctime);
         }
         if passing
+            || self.is_overtaken(sent, status.mode.into())
             || shown.is_some()
             || proc_sizes::matches(status.mode.into(), status.block_size, status.blocks)
         {
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
         Some(())
+    }
+
+    /// Returns whether a guest's change to a directory has overlapped with the request for its attributes. The kernel would cache
+    /// the old ones if it applied their reply last.
+    fn is_overtaken(&self, sent: &Forwarded, mode: u32) -> bool {
+        let changes = |other: &Forwarded| other.touched.inodes().any(|it| it == sent.inode);
+        mode & libc::S_IFMT == libc::S_IFDIR
+            && (!self.caches.is_fresh(sent.inode, sent.sent_at) || self.table.in_flight().any(changes))
     }
 
     fn record_entry(
