@@ -373,6 +373,13 @@ impl WrittenData {
         self.is_disabled = true;
     }
 
+    /// Undoes [`disable`](Self::disable). The data that was kept meanwhile may lack writes.
+    pub fn enable(&mut self) {
+        if std::mem::take(&mut self.is_disabled) {
+            self.forget_all();
+        }
+    }
+
     /// Drops the files that have not been written for a while. Call once per second.
     pub fn trim(&mut self) {
         self.ticks += 1;

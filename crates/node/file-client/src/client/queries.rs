@@ -135,6 +135,7 @@ impl Client {
     /// Forgets the watches of earlier guests, and the predictions that they have seen. Call when none of them is left.
     pub fn forget_watches(&mut self) {
         self.caches.inodes.apply_to_all(&InodeEvent::Restamped);
+        self.caches.written.enable();
         self.dates.has_watches = false;
         self.caches.opens.keep_again();
     }
