@@ -3,9 +3,10 @@
 use std::rc::Rc;
 
 use afield_abi::fuse::Opcode;
-use afield_file_client::{CallKind, StatCall};
+use afield_file_client::{CallKind, Client, StatCall};
 use afield_linux::Errno;
 
+use crate::home::Notice;
 use crate::kernel::{File, Result, Thread};
 use crate::node::Node;
 use crate::oracle::Fact;
@@ -80,7 +81,7 @@ async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, 
         Fact::Page(_, value) => Some(*value),
         _ => None,
     });
-    node.leave(thread, result).await;
+    node.leave(thread, call, result).await;
     result.ok().map(|()| value.unwrap_or(0))
 }
 
@@ -92,10 +93,12 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         None => Ok(Rc::clone(&file?.inode)),
     };
 
+    let wants_birth = matches!(call, Call::Statx(_));
+
     // On some nodes and for some guests, `stat` is intercepted.
     if kernel.event.get().is_multiple_of(2) {
         let place = match call {
-            Call::Stat(path) => Some(kernel.parent(thread, path).await?),
+            Call::Stat(path) | Call::Statx(path) => Some(kernel.parent(thread, path).await?),
             Call::Fstat => Some((Rc::clone(&file?.inode), "")),
             _ => None,
         };
@@ -105,14 +108,18 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
             result
         };
         if let Some(result) =
-            place.and_then(|(from, name)| kernel.intercepted_stat(thread, (&from, name), answer))
+            place.and_then(|(from, name)| kernel.intercepted_stat(thread, (&from, name), wants_birth, answer))
         {
             return result;
         }
     }
 
     match *call {
-        Call::Stat(ref path) => kernel.stat(thread, &*kernel.walk(thread, path).await?).await,
+        Call::Stat(ref path) | Call::Statx(ref path) => {
+            kernel
+                .stat(thread, &*kernel.walk(thread, path).await?, wants_birth)
+                .await
+        }
         Call::Access(ref path) => kernel.access(thread, &*kernel.walk(thread, path).await?).await,
         Call::List(ref path) => {
             let plus = !kernel.event.get().is_multiple_of(3);
@@ -129,8 +136,15 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
             .await
             .map(|file| *open = Some(file)),
         Call::Close => kernel.close(thread, open.take().ok_or(Errno::EBADF)?).await,
-        Call::Fstat => kernel.stat(thread, &file?.inode).await,
-        Call::Read(start, count) => kernel.read(thread, file?, start, count).await,
+        Call::Fstat => kernel.stat(thread, &file?.inode, false).await,
+        Call::Read(start, count) => kernel.read(thread, file?, start, count).await.map(drop),
+        Call::Copy(ref path) => {
+            let target = file?;
+            let source = kernel.open(thread, path, libc::O_RDONLY).await?;
+            node.resume(thread).await;
+            let result = kernel.copy(thread, &source, target).await;
+            kernel.close(thread, source).await.and(result)
+        }
         Call::Write(start, count, tag) => kernel.write(thread, file?, (start, count, tag)).await,
         Call::Store(store) => {
             node.prepare_mapping(file?.inode.id).await;
@@ -159,7 +173,24 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Call::Rename(ref from, ref to) => kernel.rename(thread, from, to).await,
         Call::Link(ref from, ref to) => kernel.link(thread, from, to).await,
         Call::Symlink(ref path, target) => kernel.symlink(thread, path, target).await,
-        Call::Message => node.message(thread).await,
+        Call::Message => node.message(thread, None).await,
+        Call::Watch(events) => {
+            node.add_watch(events);
+            node.message(thread, Some(Notice::Watch(events))).await
+        }
+        Call::Start(job) => {
+            node.message(thread, Some(Notice::Start(job))).await?;
+            node.start_job();
+            if job.mounts() {
+                node.step(Client::begin_mounts);
+                thread.is_mounter.set(true);
+                let found = kernel.walk(thread, &job.directory()).await;
+                thread.is_mounter.set(false);
+                node.step(Client::handle_mounted);
+                found?;
+            }
+            Ok(())
+        }
         Call::Section(_) | Call::Increment | Call::Token(_) => panic!("{call:?} is not a system call"),
     }
 }

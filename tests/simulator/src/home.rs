@@ -8,22 +8,26 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader, RequestHeader, WriteRequest, write_flag};
-use afield_file_client::request::header_of;
+use afield_abi::fuse::{
+    EntryReply, Opcode, ReleaseRequest, ReplyHeader, RequestHeader, WriteRequest, release_flag, write_flag,
+};
+use afield_file_client::request::{error_reply, header_of};
 use afield_file_service::coherence::{Coherence, DelegationGrant};
-use afield_file_service::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
+use afield_file_service::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher, Program};
 use afield_file_service::files::{FileService, Occupancy, Options, Outcome, Validity};
 use afield_link::deferred::{ASSIGNED, DATED};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::shortcuts::Shortcuts;
-use afield_linux::Pid;
+use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
 use crate::columns::Store;
 use crate::oracle::{History, Number};
 use crate::protocols::counted;
+use crate::saves::Lateness;
 use crate::script::Call;
+use crate::workdays::Job;
 
 /// The size above which the link lets later frames overtake a reply, except for invalidations.
 const BULK_BYTES: usize = 16 << 10;
@@ -34,7 +38,14 @@ pub enum Upward {
     /// A file request, and its index among the acknowledged ones.
     File(Vec<u8>, Option<usize>),
     /// A forwarded call of the guest with this index.
-    Message(u64),
+    Message(u64, Option<Notice>),
+}
+
+/// What the agent learns from a message.
+#[derive(Debug, Clone, Copy)]
+pub enum Notice {
+    Watch(u32),
+    Start(Job),
 }
 
 /// A node whose job may hold the directories at and below this path.
@@ -70,7 +81,15 @@ struct Executed {
 /// Serves one node as the agent does. Requests that need no order wait for a thread, and again for the link.
 pub struct SimulatedAgent {
     pub files: Arc<FileService>,
+    node: usize,
+    root: PathBuf,
     prefetcher: Prefetcher,
+    /// The program of the present job, if home records its requests.
+    program: Option<Program>,
+    /// Whether home keeps no descriptor of an idle file, as on a mount that the user may remove.
+    pub is_removable: bool,
+    /// Set if simulated time makes requests late.
+    pub lateness: Option<Lateness>,
     pub upward: VecDeque<Upward>,
     unstarted: Vec<Vec<u8>>,
     executed: Vec<Executed>,
@@ -106,7 +125,12 @@ pub fn answered_by(request: &[u8]) -> Option<u64> {
 }
 
 impl SimulatedAgent {
-    pub fn new(root: &Path, coherence: &Arc<Coherence>, content_cache: bool, disabled: Shortcuts) -> Self {
+    pub fn new(
+        (node, root): (usize, &Path),
+        coherence: &Arc<Coherence>,
+        content_cache: bool,
+        disabled: Shortcuts,
+    ) -> Self {
         let options = Options {
             content_cache,
             speculates: true,
@@ -130,6 +154,11 @@ impl SimulatedAgent {
             .expect("caching")
             .set_notifier(move || flag.store(true, Ordering::Relaxed));
         Self {
+            node,
+            root: root.canonicalize().expect("the tree"),
+            program: None,
+            is_removable: false,
+            lateness: None,
             is_notified,
             owner: Arc::default(),
             prefetcher: Prefetcher::new(&files, budget),
@@ -146,9 +175,9 @@ impl SimulatedAgent {
         }
     }
 
-    /// Lets the node's job hold the tree at `path`.
-    pub fn own_tree(&mut self, path: PathBuf) {
-        self.owner = Arc::new(Owner(path));
+    /// Lets the node's job hold the part of the tree at `path`.
+    pub fn own_tree(&mut self, path: &str) {
+        self.owner = Arc::new(Owner(self.root.join(path)));
         self.files.tree.set_owner(Arc::downgrade(&self.owner) as _);
     }
 
@@ -170,15 +199,22 @@ impl SimulatedAgent {
             return None;
         }
 
-        let (request, index) = match self.upward.pop_front()? {
-            Upward::Message(guest) => {
+        let (mut request, index) = match self.upward.pop_front()? {
+            Upward::Message(guest, notice) => {
+                notice.inspect(|notice| self.take_notice(*notice, history.now));
                 self.send((Kind::CallReply, guest, Vec::new()), None, |_| {}, history.now);
                 return Some(format!("answers guest {guest}"));
             }
             Upward::File(request, index) => (request, index),
         };
         let mut text = describe(&request);
-        if !self.files.is_in_order(&request) {
+        // The node may take the user for another, so that no file seems its own.
+        let (header, _) = RequestHeader::mut_from_prefix(&mut request).expect("a request");
+        header.uid = rustix::process::geteuid().as_raw();
+        if let Some(lateness) = &mut self.lateness {
+            lateness.arrive(&request, history.now, &self.files);
+        }
+        if !self.files.is_in_order(&request) && !self.files.collides(&request) {
             self.unstarted.push(request);
             return Some(format!("receives {text}"));
         }
@@ -202,6 +238,17 @@ impl SimulatedAgent {
 
         self.queued.extend(executed.reply.is_some().then_some(executed));
         Some(format!("executes {text} in order"))
+    }
+
+    fn take_notice(&mut self, notice: Notice, now: usize) {
+        match notice {
+            Notice::Watch(events) => self.files.cache.watch(events),
+            Notice::Start(job) => {
+                self.files.cache.forget_watches();
+                self.program = Some(job.program());
+                self.send_batches(job.prefetch(&self.prefetcher, &self.root), now);
+            }
+        }
     }
 
     /// Executes one of the requests that need no order.
@@ -241,9 +288,12 @@ impl SimulatedAgent {
         let executed = self.executed.remove(choice.checked_rem(self.executed.len())?);
         let (request, reply) = (&executed.request, executed.reply.as_deref().unwrap_or_default());
         let mut batches = Vec::new();
-        let Ok(()) = self
-            .prefetcher
-            .before_reply((None, None), request, reply, collect(&mut batches));
+        let Ok(()) = self.prefetcher.before_reply(
+            (self.program.as_ref(), None),
+            request,
+            reply,
+            collect(&mut batches),
+        );
 
         self.send_batches(batches, now);
         self.reply(&executed);
@@ -252,7 +302,14 @@ impl SimulatedAgent {
 
     fn execute(&mut self, request: Vec<u8>, history: &mut History) -> Executed {
         let (validity, mut reply) = (self.files.cache.begin(), Vec::new());
-        let has_reply = match self.files.handle(&request, &mut reply) {
+        let outcome = match self.is_removable && is_suspension(&request) {
+            true => {
+                reply = error_reply(header_of(&request).expect("a request").unique, Errno::EAGAIN);
+                Outcome::Reply
+            }
+            false => self.files.handle(&request, &mut reply),
+        };
+        let has_reply = match outcome {
             Outcome::Reply | Outcome::Flush { .. } => true,
             Outcome::NoReply => false,
             // No script waits for a lock, and the schedule already delays requests.
@@ -268,10 +325,17 @@ impl SimulatedAgent {
             Opcode::from_wire(header.opcode).expect("an opcode"),
             header.padding & DATED != 0,
         );
-        if opcode.changes_names() || matches!(opcode, Opcode::Write | Opcode::SetAttributes | Opcode::Open) {
+        if opcode.changes_names()
+            || matches!(
+                opcode,
+                Opcode::Write | Opcode::SetAttributes | Opcode::Open | Opcode::CopyRange
+            )
+        {
             // A link shows an older file, even if home has had to copy that. A date is up to a round trip old, as documented.
             let missed = history.missed;
-            history.record(opcode == Opcode::Write);
+            history.record(matches!(opcode, Opcode::Write | Opcode::CopyRange));
+            let unknown = self.lateness.as_mut().and_then(|it| it.unknown_to(header.unique));
+            history.note_author(self.node, unknown);
             if is_dated {
                 history.note_dated(opcode == Opcode::SetAttributes);
             }
@@ -344,6 +408,9 @@ impl SimulatedAgent {
         session
             .piggyback()
             .piggyback(hot.filter(|_| queued.is_empty()), &mut news);
+        if let Some(lateness) = &mut self.lateness {
+            lateness.append_reading(&mut news.changes);
+        }
         let has_any = self.push_changes(news.changes, now) || !queued.is_empty();
 
         for Executed {
@@ -393,12 +460,19 @@ fn is_open(request: &[u8]) -> bool {
     header_of(request).is_some_and(|header| header.opcode == Opcode::Open as u32)
 }
 
+fn is_suspension(request: &[u8]) -> bool {
+    let (header, body) = RequestHeader::read_from_prefix(request).expect("a request");
+    header.opcode == Opcode::Release as u32
+        && ReleaseRequest::read_from_prefix(body)
+            .is_ok_and(|(it, _)| it.release_flags & release_flag::SUSPEND != 0)
+}
+
 /// Recalls delegations, and returns whether any has yet to be returned.
 fn must_wait(grants: &[DelegationGrant]) -> bool {
     grants.iter().filter_map(DelegationGrant::recall).count() > 0
 }
 
-fn collect(batches: &mut Vec<PrefetchBatch>) -> impl FnMut(PrefetchBatch) -> Result<(), Infallible> {
+pub fn collect(batches: &mut Vec<PrefetchBatch>) -> impl FnMut(PrefetchBatch) -> Result<(), Infallible> {
     |batch| {
         batches.push(batch);
         Ok(())

@@ -17,7 +17,11 @@
 //! Further runs shrink every [`Limit`], have all processes store into `columns` of one mapped file, make the guests `lockers`, are `installs`, give a job `neighbours`,
 //! or count in a `named_file` whose locks the nodes grant.
 //!
-//! Not covered are loads from mappings, record locks in deputies, waits for locks, retained files, mount points, and `/proc`.
+//! Each seed also has a run in which the nodes use their own clock, and may have a volume. It may be a build whose `timeline` is known
+//! exactly, an outage with `saves` at home, or one of the `workdays` with several jobs and watchers.
+//!
+//! Not covered are loads from mappings, record locks in deputies, waits for locks, retained files, mount points, `/proc`, and the FUSE server's
+//! record of the old versions that guests have read during an outage.
 
 mod columns;
 mod freshness;
@@ -31,9 +35,12 @@ mod neighbours;
 mod node;
 mod oracle;
 mod protocols;
+mod saves;
 mod script;
 mod tasks;
+mod timeline;
 mod trees;
+mod workdays;
 mod world;
 
 use std::fmt::Write as _;
@@ -44,7 +51,7 @@ use std::time::{Duration, Instant};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Limit;
 
-use self::script::Plan;
+use self::script::{Plan, Theme};
 use self::trees::Trees;
 use self::world::{Failure, World};
 
@@ -87,6 +94,10 @@ pub struct Coverage {
     pub evictions: usize,
     /// The requests that each shortcut has answered, in the order of [`Shortcut::ALL`].
     pub hits: Vec<u64>,
+    /// The same on the nodes whose first job was a watcher, after that has ended.
+    pub hits_after_watcher: Vec<u64>,
+    /// The jobs that home has ended because a late change would have destroyed a save.
+    pub protected_saves: usize,
 }
 
 /// Simulates the runs of `seeds`. `process` is the executable of the real processes.
@@ -102,13 +113,16 @@ pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Cove
         interrupted_writes: 0,
         evictions: 0,
         hits: vec![0; Shortcut::ALL.len()],
+        hits_after_watcher: vec![0; Shortcut::ALL.len()],
+        protected_saves: 0,
     };
 
     for (seed, plan) in seeds.flat_map(|seed| Plan::all(seed).map(move |plan| (seed, plan))) {
         let mut run = |plan: &Plan, coverage: &mut Coverage| {
-            World::new(plan, trees.take(), &mut processes).run(coverage)
+            World::new(plan, trees.take(plan.theme == Theme::Workday), &mut processes).run(coverage)
         };
         Limit::set_all_small(plan.has_small_limits);
+        timeline::set_skew(plan.skew_ms);
         if let Err(failure) = run(&plan, &mut coverage) {
             let (plan, failure) = shrink(plan, failure, |plan| run(plan, &mut coverage).err());
             return Err(report(seed, &plan, &failure));

@@ -8,8 +8,11 @@ use fastrand::Rng;
 use libc::{O_CREAT, O_RDONLY, O_RDWR};
 use zerocopy::{FromBytes, IntoBytes};
 
+use crate::home::Process;
 use crate::oracle::Acknowledged;
 use crate::script::Call::{self, *};
+
+const PATHS: [&str; 2] = ["d/a", "d/c"];
 
 /// The result of a guest's `statfs`.
 #[derive(Debug)]
@@ -60,11 +63,24 @@ pub fn stamp(opcode: Opcode, reply: &mut [u8], now: usize) {
     }
 }
 
+/// Lets the `process` at home take each lock, once all guests have ended.
+pub fn check_released(process: &mut Process) -> Result<(), String> {
+    for path in PATHS {
+        if ![Open(path.into(), O_RDWR), Lock, Close]
+            .iter()
+            .all(|call| process.execute(call))
+        {
+            return Err(format!("a lock on {path} has outlasted its file"));
+        }
+    }
+    Ok(())
+}
+
 /// Returns a guest's script. It `downgrades` only record locks, since an `flock` is converted with a gap.
 pub fn script(random: &mut Rng, downgrades: bool) -> Vec<Call> {
     let episodes = [0, 0, 4, 12][random.usize(..4)];
     let episode = |_| {
-        let path = ["d/a", "d/c"][random.usize(..2)].to_owned();
+        let path = PATHS[random.usize(..2)].to_owned();
         let flags = [O_RDONLY, O_RDWR | O_CREAT][random.usize(..2)];
 
         let mut calls = vec![Open(path.clone(), flags), FileSystem, Lock];

@@ -4,29 +4,36 @@ use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{EntryReply, ForgetOne, Opcode, ReplyHeader, RequestHeader, init_flag};
+use afield_abi::fuse::{
+    AttributesReply, EntryReply, ForgetOne, Opcode, ReplyHeader, RequestHeader, init_flag,
+};
 use afield_file_client::contents::Found;
 use afield_file_client::request::{Request, error_reply, header_of};
 use afield_file_client::{Caller, Client, Event, HomeReply, Question, RequestContext, Treatment};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::contents::Hash;
-use afield_link::deferred::Scope;
+use afield_link::deferred::{DATED, Scope};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
 use afield_link::shortcuts::Shortcuts;
+use afield_link::wall_clock::ClockUse;
 use afield_linux::Errno;
 use zerocopy::FromBytes;
 
 use crate::columns::SmallDisk;
 use crate::freshness::{Bounds, Freshness};
-use crate::home::{Upward, answered_by, describe};
+use crate::home::{Notice, Upward, answered_by, describe};
 use crate::kernel::{Kernel, NEW_FILE, Queued, Result, Submitted, Thread, pid_of};
 use crate::lockers::FreeSpace;
 use crate::oracle::{Acknowledged, Change, Fact, Number, Observation};
-use crate::script::{Call, GUESTS};
+use crate::script::{Call, GUESTS, Plan, Theme};
 use crate::tasks::{Lock, preempt, until};
+use crate::timeline::{Edit, Sight, Span, Timeline, node_clock};
+
+/// Length of a break between two jobs, in which the node closes its idle files.
+const BREAK_SECONDS: usize = 7;
 
 pub struct Node {
     pub kernel: Kernel,
@@ -44,6 +51,8 @@ struct Activity {
     /// The files that other calls were changing then, and what the node knew when those began.
     unsettled: Vec<(Number, usize)>,
     bounds: Bounds,
+    /// Beside a volume, the node's clock when the call began.
+    clock: Option<Duration>,
     is_locking: bool,
     /// The file that the call opens or locks, and the time that this has to show.
     validates: Option<(Number, usize)>,
@@ -59,6 +68,12 @@ pub struct State {
     pub client: Client,
     scope: Scope,
     has_step: bool,
+    has_volume: bool,
+    /// The number of jobs that have [started](Call::Start), and whether the last is a watcher.
+    jobs: usize,
+    is_watched: bool,
+    /// If the first job was a watcher, the client's hits when that ended.
+    pub hits_of_watcher: Option<Vec<u64>>,
     /// The requests of the kernel that have no reply.
     open: HashMap<u64, Submitted>,
     /// The time at which home has sent each frame that waits for an invalidation, or is being handled.
@@ -79,6 +94,7 @@ pub struct State {
     pub log: Vec<String>,
     pub tokens: Vec<String>,
     pub observations: Vec<Observation>,
+    pub timeline: Timeline,
     pub free_space: Vec<FreeSpace>,
     pub acknowledged: Vec<Acknowledged>,
     /// The files that guests have held an exclusive lock on, from one event to another.
@@ -86,28 +102,27 @@ pub struct State {
 }
 
 impl Node {
-    pub fn new(
-        root: Number,
-        (scope, has_step): (Scope, bool),
-        has_content_cache: bool,
-        disabled: Shortcuts,
-        now: Instant,
-    ) -> Self {
+    pub fn new(root: Number, (plan, index): (&Plan, usize), disabled: Shortcuts, now: Instant) -> Self {
         let owner = (
-            rustix::process::geteuid().as_raw(),
+            rustix::process::geteuid().as_raw() + u32::from(plan.theme == Theme::ForeignFiles),
             rustix::process::getegid().as_raw(),
         );
-        let mut client = Client::new(owner, None, has_content_cache, now);
+        let mut client = Client::new(owner, None, plan.has_content_cache[index], now);
         client.set_kernel(init_flag::DIRECT_IO_ALLOW_MMAP, true);
         client.set_can_revalidate(true);
         client.disable(disabled);
         client.simulate_dates();
+        client.set_clock_use(plan.clock_use, node_clock);
         client.snapshots.set_disk(Box::<SmallDisk>::default());
 
         let state = State {
             client,
-            scope,
-            has_step,
+            scope: plan.scopes[index],
+            has_step: plan.has_step[index],
+            has_volume: plan.clock_use == ClockUse::Compared,
+            jobs: 0,
+            is_watched: false,
+            hits_of_watcher: None,
             open: HashMap::new(),
             sent_at: HashMap::new(),
             tasks: VecDeque::new(),
@@ -123,12 +138,16 @@ impl Node {
             log: Vec::new(),
             tokens: Vec::new(),
             observations: Vec::new(),
+            timeline: Timeline {
+                is_all_dated: plan.theme == Theme::DatedBuild,
+                ..Timeline::default()
+            },
             free_space: Vec::new(),
             acknowledged: Vec::new(),
             locks: Vec::new(),
         };
         Self {
-            kernel: Kernel::new(root),
+            kernel: Kernel::new(root, owner.0),
             state: RefCell::new(state),
             eviction: Lock::default(),
         }
@@ -146,6 +165,7 @@ impl Node {
             known: state.known,
             unsettled,
             bounds: state.freshness.bounds(state.known),
+            clock: state.has_volume.then(node_clock),
             is_locking: *call == Call::Lock,
             lock: state.guests[thread.guest].lock,
             ..Activity::default()
@@ -157,15 +177,31 @@ impl Node {
     }
 
     /// Returns to user mode, where the guest can tell the node's other guests what it has learned.
-    pub async fn leave(&self, thread: &Thread, result: Result<()>) {
-        self.kernel
-            .changing
-            .borrow_mut()
-            .retain(|(guest, _)| *guest != thread.guest);
+    pub async fn leave(&self, thread: &Thread, call: &Call, result: Result<()>) {
+        self.note_edits(thread, call, result.is_ok());
         self.resume(thread).await;
         self.kernel.targets.borrow_mut().remove(&thread.guest);
         self.conclude(thread, result);
         preempt().await;
+    }
+
+    /// Moves the files that a call has been changing to the timeline.
+    fn note_edits(&self, thread: &Thread, call: &Call, has_succeeded: bool) {
+        let (state, mut changing) = (&mut *self.state.borrow_mut(), self.kernel.changing.borrow_mut());
+        let Activity { begun, clock, .. } = state.guests[thread.guest];
+        let (returned, clock) = (
+            self.kernel.event.get(),
+            clock.map(|before| (before, node_clock())),
+        );
+        for (_, file) in changing.extract_if(.., |(guest, _)| *guest == thread.guest) {
+            state.timeline.edits.push(Edit {
+                file,
+                call: call.clone(),
+                has_succeeded,
+                span: Span { begun, returned },
+                clock,
+            });
+        }
     }
 
     /// Waits while the thread is stopped on its way to user mode.
@@ -184,6 +220,20 @@ impl Node {
             self.kernel
                 .violation
                 .replace(Some(format!("a call fails with {result:?}")));
+        }
+
+        if let Some((file, status)) = thread.status.take().filter(|_| state.is_connected) {
+            state.timeline.sights.push(Sight {
+                file,
+                status,
+                span: Span {
+                    begun: activity.begun,
+                    returned: self.kernel.event.get(),
+                },
+                known: activity.known,
+                now: state.freshness.now,
+                job: state.jobs,
+            });
         }
 
         let validates = activity.validates.filter(|_| result.is_ok());
@@ -241,11 +291,29 @@ impl Node {
             .end_lock(thread.guest, self.kernel.event.get());
     }
 
-    pub async fn message(&self, thread: &Thread) -> Result<()> {
+    pub fn add_watch(&self, events: u32) {
+        self.step(|client| client.add_watch(events & libc::IN_OPEN != 0));
+        self.state.borrow_mut().is_watched = true;
+    }
+
+    /// Prepares for a job, once the previous one has no guest left.
+    pub fn start_job(&self) {
+        if self.kernel.event.get().is_multiple_of(2) {
+            (0..BREAK_SECONDS).for_each(|_| self.step(Client::handle_tick));
+        }
+        self.step(Client::forget_watches);
+        let state = &mut *self.state.borrow_mut();
+        state.jobs += 1;
+        if std::mem::take(&mut state.is_watched) && state.jobs == 2 {
+            state.hits_of_watcher = Some(state.client.hits());
+        }
+    }
+
+    pub async fn message(&self, thread: &Thread, notice: Option<Notice>) -> Result<()> {
         self.state
             .borrow_mut()
             .upward
-            .push(Upward::Message(thread.guest as u64));
+            .push(Upward::Message(thread.guest as u64, notice));
         until(|| match &*self.state.borrow() {
             state if !state.is_connected => Some(Err(Errno::EIO)),
             state => state.guests[thread.guest].has_message.then_some(Ok(())),
@@ -313,6 +381,10 @@ impl Node {
             return Some(format!("fails {text}"));
         }
 
+        if let Some(thread) = thread.filter(|_| opcode.changes_names()) {
+            self.kernel.outdate_replies(thread);
+        }
+
         let caller = |thread: &Thread| Caller {
             pid: pid_of(thread.guest),
             has_started: true,
@@ -322,6 +394,7 @@ impl Node {
         };
         let mut context = RequestContext {
             caller: thread.map(caller),
+            is_mounter: thread.is_some_and(|thread| thread.is_mounter.get()),
             has_lock_owners: self.kernel.has_record_locks.get(),
             may_spool: matches!(opcode, Opcode::Write | Opcode::Flush) && reserve(&mut state.spool),
             copy: (request.opcode == Opcode::Write).then(|| request.bytes.to_vec()),
@@ -543,6 +616,12 @@ impl State {
     fn collect(&mut self, kernel: &Kernel, sent_at: usize) {
         let events = self.client.poll_events();
         for request in self.client.poll_transmit() {
+            // The watcher would get an event when home sets the times.
+            if self.is_watched && header_of(&request).is_some_and(|header| header.padding & DATED != 0) {
+                kernel
+                    .violation
+                    .replace(Some("a watcher's change is dated".to_owned()));
+            }
             match self.is_connected {
                 true => self.upward.push(Upward::File(request, None)),
                 false => self
@@ -573,6 +652,7 @@ impl State {
                 }
                 Event::Save(chunks) => self.disk.extend(chunks),
                 Event::SaveWritten(chunks) => self.disk.extend(chunks.iter().map(|it| it.to_chunk())),
+                Event::FoundForMount(..) => {}
                 task => self.tasks.push_back(task),
             }
         }
@@ -599,6 +679,12 @@ impl State {
         });
         match sent {
             Some(sent) => *sent = Some(index),
+            // A file that is empty and removed needs no truncation. The guest sees its size.
+            None if AttributesReply::read_from_bytes(body)
+                .is_ok_and(|it| (it.attributes.size, it.attributes.links) == (0, 0)) =>
+            {
+                return;
+            }
             None => drop(
                 kernel
                     .violation

@@ -23,6 +23,7 @@
 //! * no store to a mapped file is lost;
 //! * a backup can open every file, and no new file is older than a stamp from before it existed, unless its node has dated it;
 //! * a date lowers no file's time, and follows the times that the node knows and those of its earlier changes;
+//! * the times in `stat` fit the [timeline](crate::timeline), and no late change destroys a [save](crate::saves);
 //! * no two guests hold the same lock, none waits for ever, and home keeps nothing that the nodes have
 //!   forgotten.
 //!
@@ -31,16 +32,17 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
+use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use afield_file_service::files::lock_memory::leased;
-use rustix::fs::{Dir, FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, StatxFlags};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::{page_bytes, tags};
+use crate::{page_bytes, saves, tags};
 
 /// A file, by inode number. Before a deferred creation is executed, the node has only a placeholder for that.
 pub type Number = u64;
@@ -51,6 +53,8 @@ pub struct State {
     links: u32,
     /// `None` stands for the time at which home will execute a write.
     mtime: Option<u64>,
+    ctime: (i64, u32),
+    birth: Option<u64>,
     pages: Vec<u32>,
     entries: BTreeMap<String, Number>,
     target: Vec<u8>,
@@ -65,6 +69,7 @@ pub enum Fact {
     IsExecutable(bool),
     Links(u32),
     Mtime(u64),
+    Birth(u64),
     /// The bounds of the size, in pages.
     Size(usize, usize),
     /// A page beyond the end counts as a hole.
@@ -80,6 +85,8 @@ pub enum Change {
     Mtime(u64),
     Link,
     Unlink,
+    /// A directory gains or loses a subdirectory.
+    Subdirectories(i32),
     /// The number of pages.
     Size(usize),
     /// Without a start, the pages are appended.
@@ -135,6 +142,7 @@ impl Fact {
             Self::IsExecutable(is) => (state.mode & execute_bits() != 0) == is,
             Self::Links(links) => state.links == links,
             Self::Mtime(mtime) => state.mtime == Some(mtime),
+            Self::Birth(birth) => state.birth == Some(birth),
             Self::Size(min, max) => (min..=max).contains(&state.pages.len()),
             Self::Page(index, tag) => state.pages.get(index).copied().unwrap_or(0) == tag,
             Self::Target(ref target) => state.target == *target,
@@ -149,6 +157,7 @@ impl Fact {
             Self::Mode(_) | Self::IsExecutable(_) => one.mode != other.mode,
             Self::Links(_) => one.links != other.links,
             Self::Mtime(_) => one.mtime != other.mtime,
+            Self::Birth(_) => false,
             Self::Size(..) => one.pages.len() != other.pages.len(),
             Self::Page(index, _) => one.pages.get(index) != other.pages.get(index),
             Self::Target(_) => one.target != other.target,
@@ -176,8 +185,12 @@ impl Change {
             Self::Entry(ref name, None) => drop(state.entries.remove(name)),
             Self::Mode(mode) => state.mode = state.mode & libc::S_IFMT | mode,
             Self::Mtime(mtime) => state.mtime = Some(mtime),
+            Self::Unlink if state.mode & libc::S_IFMT == libc::S_IFDIR => state.links = 0,
             Self::Unlink => state.links = state.links.saturating_sub(1),
             Self::Link => state.links += 1,
+            // btrfs does not count them.
+            Self::Subdirectories(_) if state.links < 2 => {}
+            Self::Subdirectories(step) => state.links = state.links.saturating_add_signed(step),
             Self::Size(count) => {
                 state.pages.resize(count, 0);
                 state.mtime = None;
@@ -203,6 +216,10 @@ pub struct History {
     dated: HashSet<usize>,
     pub lowered: Option<Number>,
     started: Instant,
+    /// The node whose request has led to each time.
+    authors: HashMap<usize, usize>,
+    /// A file in which a late request has destroyed a save, and when.
+    pub lost_save: Option<(Number, usize)>,
     /// The times that silent changes have led to.
     silent: HashSet<usize>,
     /// Each file is held, so that its number is not reused and it can be read after its removal.
@@ -221,6 +238,8 @@ impl History {
             dated: HashSet::new(),
             lowered: None,
             started: Instant::now(),
+            authors: HashMap::new(),
+            lost_save: None,
             silent: HashSet::new(),
             files: BTreeMap::from([(number, (root, Vec::new()))]),
         };
@@ -265,6 +284,42 @@ impl History {
     pub fn record_silent(&mut self, is_written: bool) {
         self.record(is_written);
         self.silent.insert(self.now);
+    }
+
+    /// Notes that the last recorded change was made by `node`. It must have kept the saves from the `unknown` times.
+    pub fn note_author(&mut self, node: usize, unknown: Option<RangeInclusive<usize>>) {
+        self.authors.insert(self.now, node);
+        let Some(unknown) = unknown else { return };
+        for (number, (_, states)) in &self.files {
+            if let [.., (saved_at, before), (time, after)] = &states[..]
+                && *time == self.now
+                && unknown.contains(saved_at)
+                && !self.authors.contains_key(saved_at)
+                && before.links > 0
+                && before.pages.first().is_some_and(|tag| *tag >= saves::TAG_MIN)
+                && (after.links == 0 || after.pages.first() != before.pages.first())
+            {
+                self.lost_save = Some((*number, self.now));
+            }
+        }
+    }
+
+    /// Returns the times at which processes elsewhere than on `node` have given `file` a new ctime, or 0 for a silent change.
+    pub fn foreign_changes(&self, file: Number, node: usize) -> Vec<usize> {
+        let states = self.files.get(&file).map_or(&[][..], |(_, states)| states);
+        let changes = states
+            .array_windows()
+            .filter(|[(_, before), (_, after)]| before.ctime != after.ctime);
+        let times = changes.map(|[_, (time, _)]| *time);
+        let foreign = times.filter(|time| self.authors.get(time) != Some(&node));
+        foreign
+            .map(|time| if self.silent.contains(&time) { 0 } else { time })
+            .collect()
+    }
+
+    /// Returns whether the run has taken so long that home may have found changes late.
+    pub fn is_slow(&self) -> bool {
+        self.started.elapsed() > Duration::from_millis(600)
     }
 
     /// Notes that the last recorded change was dated. Unless it `may_set_times` explicitly, it must have lowered none.
@@ -332,8 +387,7 @@ impl History {
         };
 
         let mut states = self.files.get(&file).into_iter().flat_map(|(_, states)| states);
-        acknowledged.iter().any(is_dated)
-            && (self.started.elapsed() > Duration::from_millis(900) || states.any(is_foreign))
+        acknowledged.iter().any(is_dated) && (self.is_slow() || states.any(is_foreign))
     }
 
     /// Returns the earliest time whose state may explain an observation of `file`.
@@ -369,9 +423,7 @@ impl History {
         numbers: &HashMap<Number, Number>,
     ) -> Result<(), (usize, String)> {
         let resolve = |number| numbers.get(&number).copied().unwrap_or(number);
-        // Home reports this failure, and the job has no effect after it.
-        let failed = acknowledged.iter().find(|request| request.executed.is_none());
-        let end = failed.map_or(usize::MAX, |request| request.answered);
+        let end = first_failure(acknowledged);
 
         let mut joined = HashMap::new();
         for request in acknowledged.iter().filter(|request| request.answered < end) {
@@ -436,7 +488,9 @@ impl History {
             let mut again = after.cloned().unwrap_or_default();
             match *change {
                 // These depend on the previous state.
-                Change::Link | Change::Unlink | Change::Entry(_, Some(_)) => continue,
+                Change::Link | Change::Unlink | Change::Subdirectories(_) | Change::Entry(_, Some(_)) => {
+                    continue;
+                }
                 Change::Write {
                     start: None, count, ..
                 } => again.pages.truncate(again.pages.len().saturating_sub(count)),
@@ -491,13 +545,22 @@ impl History {
     }
 }
 
+/// Returns the event at which the first request that has failed was acknowledged. Home reports that, and the job has no effect after it.
+pub fn first_failure(acknowledged: &[Acknowledged]) -> usize {
+    let failed = acknowledged.iter().find(|request| request.executed.is_none());
+    failed.map_or(usize::MAX, |request| request.answered)
+}
+
 /// Reads a file's state without changing its atime.
 fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
-    let status = rustix::fs::fstat(file).expect("a held file");
+    let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
+    let status = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, wanted).expect("a held file");
     let mut state = State {
-        mode: status.st_mode,
-        links: status.st_nlink as u32,
-        mtime: Some(mtime(status.st_mtime, status.st_mtime_nsec)),
+        mode: status.stx_mode.into(),
+        links: status.stx_nlink,
+        mtime: Some(mtime(status.stx_mtime.tv_sec, status.stx_mtime.tv_nsec.into())),
+        ctime: (status.stx_ctime.tv_sec, status.stx_ctime.tv_nsec),
+        birth: Some(mtime(status.stx_btime.tv_sec, status.stx_btime.tv_nsec.into())),
         ..State::default()
     };
     let open = || {
@@ -510,7 +573,7 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
         rustix::fs::open(path, flags, Mode::empty()).expect("a backup can open every file")
     };
 
-    match (FileType::from_raw_mode(status.st_mode), last) {
+    match (FileType::from_raw_mode(state.mode), last) {
         (FileType::Directory, _) => {
             let entries = Dir::new(open()).expect("a directory").map_while(Result::ok);
             let entries =
@@ -523,11 +586,11 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
                 .expect("a link")
                 .into_bytes();
         }
-        (_, Some(last)) if !is_written && last.pages.len() * page_bytes() == status.st_size as usize => {
+        (_, Some(last)) if !is_written && last.pages.len() * page_bytes() == status.stx_size as usize => {
             state.pages.clone_from(&last.pages);
         }
         _ => {
-            let mut data = vec![0; status.st_size as usize];
+            let mut data = vec![0; status.stx_size as usize];
             File::from(open())
                 .read_exact_at(&mut data, 0)
                 .expect("a readable file");

@@ -5,12 +5,14 @@ use std::fmt;
 use afield_file_service::coherence::mounts::Consistency;
 use afield_link::deferred::Scope;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
+use afield_link::wall_clock::ClockUse;
 use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::columns::{self, Store};
 use crate::protocols::{self, Protocol};
-use crate::{installs, lockers, named_file, neighbours};
+use crate::workdays::{self, Job};
+use crate::{installs, lockers, named_file, neighbours, saves, timeline};
 
 pub const NODES: usize = 2;
 pub const GUESTS: usize = 3;
@@ -23,6 +25,8 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     Stat(String),
+    /// Also asks for the birth time.
+    Statx(String),
     Access(String),
     List(String),
     ReadLink(String),
@@ -35,6 +39,8 @@ pub enum Call {
     Write(usize, usize, u32),
     /// Maps the file, and stores into it.
     Store(Store),
+    /// Copies the first page of another file with `copy_file_range`.
+    Copy(String),
     Truncate(usize),
     Sync,
     Lock,
@@ -54,6 +60,10 @@ pub enum Call {
     Symlink(String, u32),
     /// A round trip through the deputy, in which the guest may learn of anything that has happened at home.
     Message,
+    /// Adds an `inotify` watch for these events, which lasts as long as the job.
+    Watch(u32),
+    /// Ends the job, which has no other guest, and begins the next.
+    Start(Job),
     /// Calls that are made until one fails.
     Section(Vec<Call>),
     /// Adds one to the number in the first page, and takes the old value as a [token](crate::protocols).
@@ -74,6 +84,20 @@ impl Call {
                 Chmod(None, _) | SetTime(None, _) | Message | Share | FileSystem
             )
     }
+}
+
+/// The purpose of a run that needs more than its scripts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Theme {
+    Plain,
+    /// The job can date each of its changes. See [`timeline`].
+    DatedBuild,
+    /// See [`saves`].
+    Saves,
+    /// See [`workdays`].
+    Workday,
+    /// The guests lock files that the nodes take for another user's.
+    ForeignFiles,
 }
 
 /// Everything about a run that is decided before it starts.
@@ -104,6 +128,10 @@ pub struct Plan {
     pub has_record_locks: bool,
     /// Whether the user has named the [file](named_file) that all processes lock.
     pub has_named_file: bool,
+    pub theme: Theme,
+    pub clock_use: ClockUse,
+    /// By how much the nodes' clock is ahead of home's.
+    pub skew_ms: i64,
 }
 
 struct Author {
@@ -117,7 +145,8 @@ struct Author {
 }
 
 impl Plan {
-    /// Returns the runs of a seed. The second has small limits, mapped stores or both, lockers, or an installer. A third has neighbours or a named file.
+    /// Returns the runs of a seed. The second has small limits, mapped stores or both, lockers, or an installer. A third may have neighbours or a named file.
+    /// The last uses the nodes' clock.
     pub fn all(seed: u64) -> impl Iterator<Item = Self> {
         let first = Self::new(seed);
         let mut second = Self {
@@ -149,7 +178,85 @@ impl Plan {
             .is_multiple_of(3)
             .then(|| first.beside(&mut Rng::with_seed(seed)));
         let fourth = (seed % 3 == 1).then(|| first.around_named_file(&mut Rng::with_seed(seed)));
-        [first, second].into_iter().chain(third).chain(fourth)
+        let last = Self::with_clock(seed);
+        [first, second]
+            .into_iter()
+            .chain(third)
+            .chain(fourth)
+            .chain([last])
+    }
+
+    fn with_clock(seed: u64) -> Self {
+        let random = &mut Rng::with_seed(!seed);
+        let varied = Self {
+            clock_use: [ClockUse::Related, ClockUse::Compared][random.usize(..2)],
+            skew_ms: [0, 0, 200, -200][random.usize(..4)],
+            ..Self::new(random.u64(..))
+        };
+        let mut plan = Self {
+            scripts: vec![Vec::new(); NODES * GUESTS + 1],
+            intrusion: None,
+            shared: None,
+            scopes: [Scope::Delegation; NODES],
+            has_step: [false; NODES],
+            is_owned: true,
+            disabled: Shortcuts::NONE,
+            has_outages: false,
+            ..varied.clone()
+        };
+
+        let (home, is_rare) = (NODES * GUESTS, random.u8(..3) == 0);
+        match seed % 8 {
+            0 => {
+                (plan.theme, plan.clock_use) = (Theme::DatedBuild, ClockUse::Compared);
+                plan.scripts[0] = timeline::build(random, true);
+            }
+            1 => {
+                plan.scripts[0] = timeline::build(random, false);
+                plan.scripts[1].extend(
+                    is_rare
+                        .then(|| timeline::build(random, false))
+                        .into_iter()
+                        .flatten(),
+                );
+                plan.scripts[2].extend(
+                    random
+                        .bool()
+                        .then(|| timeline::inspection(random))
+                        .into_iter()
+                        .flatten(),
+                );
+                plan.scripts[home] = timeline::touches(random);
+            }
+            2 => {
+                (plan.theme, plan.has_outages, plan.is_owned) = (Theme::Saves, true, !is_rare);
+                (plan.scripts[0], plan.scripts[home]) = (saves::formatter(random), saves::user(random));
+            }
+            3 | 4 => {
+                (plan.theme, plan.has_small_limits, plan.is_owned) = (Theme::Workday, is_rare, random.bool());
+                (plan.scripts[0], plan.scripts[GUESTS]) = (workdays::jobs(random), workdays::jobs(random));
+                plan.scripts[home] = workdays::edits(random);
+            }
+            5 if is_rare => {
+                (plan.theme, plan.has_record_locks) = (Theme::ForeignFiles, true);
+                plan.scopes = [Scope::Nothing; NODES];
+                plan.scripts[..home].fill_with(|| lockers::script(random, true));
+            }
+            _ => return varied.with_more_calls(random),
+        }
+        plan
+    }
+
+    /// Lets the guests also ask for birth times, and watch files.
+    fn with_more_calls(mut self, random: &mut Rng) -> Self {
+        for call in self.scripts[..NODES * GUESTS].iter_mut().flatten() {
+            match call {
+                Call::Stat(path) if random.bool() => *call = Call::Statx(path.clone()),
+                Call::Message if random.u8(..32) == 0 => *call = Call::Watch(libc::IN_ALL_EVENTS),
+                _ => {}
+            }
+        }
+        self
     }
 
     fn around_named_file(&self, random: &mut Rng) -> Self {
@@ -292,6 +399,9 @@ impl Plan {
             has_small_limits: false,
             has_record_locks: false,
             has_named_file: false,
+            theme: Theme::Plain,
+            clock_use: ClockUse::Unrelated,
+            skew_ms: 0,
         };
 
         // Home allows these only on the types of local file systems, which the tree really has.
@@ -540,6 +650,11 @@ impl fmt::Display for Plan {
             self.shared,
             self.has_small_limits,
             self.has_record_locks
+        )?;
+        writeln!(
+            f,
+            "  {:?}, clock {:?} and {} ms ahead",
+            self.theme, self.clock_use, self.skew_ms
         )?;
 
         for (index, script) in self

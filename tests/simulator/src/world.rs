@@ -10,13 +10,13 @@ use afield_link::shortcuts::Shortcut;
 use fastrand::Rng;
 use tempfile::TempDir;
 
-use crate::home::{Process, SimulatedAgent, Upward};
+use crate::home::{Notice, Process, SimulatedAgent, Upward};
 use crate::kernel::Thread;
 use crate::node::Node;
-use crate::oracle::History;
-use crate::script::{Call, GUESTS, NODES, Plan};
+use crate::oracle::{History, first_failure};
+use crate::script::{Call, GUESTS, NODES, Plan, Theme};
 use crate::tasks::Task;
-use crate::{Coverage, columns, guest, named_file, protocols};
+use crate::{Coverage, columns, guest, lockers, named_file, protocols, saves, workdays};
 
 /// Number of choices that find nothing to do, after which every action is tried in turn.
 const MISSES_MAX: usize = 200;
@@ -80,7 +80,9 @@ pub struct World<'a> {
     is_shared: bool,
     has_outages: bool,
     has_named_file: bool,
+    theme: Theme,
     history: History,
+    start: Instant,
     now: Instant,
     events: usize,
     log: Vec<(usize, String)>,
@@ -106,6 +108,7 @@ fn required_actions() -> impl Iterator<Item = Action> {
 impl<'a> World<'a> {
     pub fn new(plan: &Plan, tree: TempDir, processes: &'a mut [Process; 2]) -> Self {
         let (history, now) = (History::new(tree.path()), Instant::now());
+        workdays::forget_traces(tree.path());
         let coherence = Coherence::without_thread().expect("fanotify or inotify");
         // Requests for leases would change the schedules of the seeds that have found faults.
         let is_off = |it: &Shortcut| {
@@ -114,13 +117,7 @@ impl<'a> World<'a> {
         let disabled = Shortcut::ALL.iter().copied().filter(is_off).collect();
         let machine = |index: usize| {
             let has_cache = plan.has_content_cache[index];
-            let node = Rc::new(Node::new(
-                history.root,
-                (plan.scopes[index], plan.has_step[index]),
-                has_cache,
-                disabled,
-                now,
-            ));
+            let node = Rc::new(Node::new(history.root, (plan, index), disabled, now));
             let thread = |guest: usize| {
                 let thread = Rc::new(Thread {
                     guest,
@@ -132,14 +129,15 @@ impl<'a> World<'a> {
                     Task::new(guest::run(Rc::clone(&node), thread, script)),
                 )
             };
-            let mut session = SimulatedAgent::new(tree.path(), &coherence, has_cache, plan.disabled);
+            let mut session = SimulatedAgent::new((index, tree.path()), &coherence, has_cache, plan.disabled);
             plan.shared.inspect(|client| session.files.assume_shared(*client));
             if plan.has_record_locks {
                 node.kernel.has_record_locks.set(true);
                 session.files.open_files.owner_locks.enable();
             }
-            let root = tree.path().canonicalize().expect("the tree");
-            plan.is_owned.then(|| session.own_tree(root.join(plan.named)));
+            plan.is_owned.then(|| session.own_tree(plan.named));
+            session.is_removable = plan.theme == Theme::Workday && index == 1;
+            session.lateness = (plan.theme == Theme::Saves).then(Default::default);
             Machine {
                 is_exact: plan.is_exact(index),
                 threads: (0..GUESTS).map(thread).collect(),
@@ -153,7 +151,8 @@ impl<'a> World<'a> {
         let mut scripts = plan.scripts[NODES * GUESTS..].iter();
         let processes = processes.each_mut().map(|process| {
             process.enter(tree.path());
-            process.has_record_locks = plan.has_named_file && plan.has_record_locks;
+            process.has_record_locks =
+                (plan.has_named_file || plan.theme == Theme::ForeignFiles) && plan.has_record_locks;
             (
                 process,
                 scripts.next().into_iter().flatten().rev().cloned().collect(),
@@ -169,7 +168,9 @@ impl<'a> World<'a> {
             is_shared: plan.shared.is_some(),
             has_outages: plan.has_outages,
             has_named_file: plan.has_named_file,
+            theme: plan.theme,
             history,
+            start: now,
             now,
             events: 0,
             log: Vec::new(),
@@ -196,6 +197,10 @@ impl<'a> World<'a> {
                 ])
             {
                 let weights = match action {
+                    Action::CallAtHome if self.theme == Theme::Saves => [8; 4],
+                    Action::CallAtHome if self.theme == Theme::Workday => [0, 0, 0, 1],
+                    // The link goes down while changes are on their way.
+                    Action::Receive if self.theme == Theme::Saves => [2, 4, 8, 40],
                     Action::CallAtHome | Action::Flush | Action::Evict => [0, 1, 2, 4],
                     Action::Receive if self.intrusion.is_some() => [1, 1, 2, 8],
                     Action::Guest(0) | Action::Serve if self.intrusion.is_some() => [40; 4],
@@ -224,6 +229,15 @@ impl<'a> World<'a> {
                 .iter_mut()
                 .zip(state.client.hits())
                 .for_each(|(sum, hits)| *sum += hits);
+            for (index, before) in state.hits_of_watcher.iter().flatten().enumerate() {
+                coverage.hits_after_watcher[index] += state.client.hits()[index] - before;
+            }
+            let failure = machine
+                .session
+                .failure
+                .as_ref()
+                .filter(|_| self.theme == Theme::Saves);
+            coverage.protected_saves += usize::from(failure.is_some_and(|text| text.contains("was delayed")));
         }
 
         result.map_err(|(event, violation)| {
@@ -311,18 +325,35 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Lets the user edit a few files just before a job starts.
+    fn edit_before_job(&mut self, index: usize) {
+        let next = self.machines[index].session.upward.front();
+        if let Some(Upward::Message(_, Some(Notice::Start(_)))) = next {
+            for _ in 0..self.random.usize(..16) {
+                self.act(index, Action::CallAtHome);
+            }
+        }
+    }
+
     /// Returns whether anything has happened.
     fn act(&mut self, index: usize, action: Action) -> bool {
         self.now += Duration::from_micros(20);
         if action == Action::Receive {
             self.intrude(index);
+            self.edit_before_job(index);
         }
 
+        // The user saves while an outage holds a change up.
+        let is_held_up = |it: &Machine| it.is_down && it.session.upward.iter().any(saves::is_change);
+        let is_idle_at_home = self.theme == Theme::Saves && !is_held_up(&self.machines[0]);
         let (machine, choice) = (&mut self.machines[index], self.random.usize(..));
         let (node, session, history) = (&machine.node, &mut machine.session, &mut self.history);
         node.kernel.event.set(self.events + 1);
         node.state.borrow_mut().client.set_time(self.now);
         node.state.borrow_mut().freshness.now = history.now;
+        if let Some(lateness) = &mut session.lateness {
+            lateness.elapsed = self.now - self.start;
+        }
         let [(at_home_process, at_home_script), (other_process, other_script)] = &mut self.processes;
         let is_connected = node.state.borrow().is_connected;
 
@@ -335,6 +366,7 @@ impl<'a> World<'a> {
             Action::Invalidate => silent(machine.notifier.step()),
             Action::Work => node.work(choice),
             Action::Evict => node.kernel.evict(choice).map(|inode| format!("evicts {inode:x}")),
+            Action::CallAtHome if is_idle_at_home => None,
             Action::CallAtHome if at_home_script.last().is_some_and(named_file::opens) && is_leased() => None,
             Action::CallAtHome => (!at_home_script.is_empty()).then(|| {
                 let Some(call) = at_home_process.step(at_home_script) else {
@@ -367,6 +399,7 @@ impl<'a> World<'a> {
             }
 
             _ if !is_connected => None,
+            Action::Outage if session.lateness.as_ref().is_some_and(|it| !it.has_opened) => None,
             Action::Outage if !machine.is_down => {
                 // The node notices later, when leases have expired.
                 machine.is_down = true;
@@ -428,6 +461,14 @@ impl<'a> World<'a> {
             }
         }
         let state = &mut *node.state.borrow_mut();
+        if let Some(lateness) = &mut session.lateness {
+            lateness.elapsed = self.now - self.start;
+            for frame in &state.upward {
+                if let Upward::File(request, _) = frame {
+                    lateness.note_made(request, history.now);
+                }
+            }
+        }
         session.upward.extend(state.upward.drain(..));
         if machine.notifier.is_done() && state.client.is_invalidating() {
             machine.notifier = Task::new(Rc::clone(node).invalidate());
@@ -473,6 +514,18 @@ impl<'a> World<'a> {
             return Err((self.events, format!("a date has lowered the time of file {file}")));
         }
 
+        if let Some((file, time)) = self.history.lost_save {
+            return Err((
+                self.events,
+                format!("a late change has destroyed the save in file {file} at time {time}"),
+            ));
+        }
+
+        let has_all_closed = self.machines.iter().all(|it| it.session.failure.is_none());
+        if self.theme == Theme::ForeignFiles && has_all_closed {
+            lockers::check_released(self.processes[0].0).map_err(|text| (self.events, text))?;
+        }
+
         let mut locks = Vec::new();
         for (index, Machine { node, session, .. }) in self.machines.iter().enumerate() {
             let (state, on_node) = (&mut *node.state.borrow_mut(), |text| {
@@ -499,6 +552,11 @@ impl<'a> World<'a> {
             let checked = self
                 .history
                 .check(&state.observations, &state.acknowledged, &session.numbers);
+            checked.map_err(|(event, text)| (event, on_node(text)))?;
+            let end = first_failure(&state.acknowledged);
+            let checked = state
+                .timeline
+                .check((index, end), &self.history, &session.numbers);
             checked.map_err(|(event, text)| (event, on_node(text)))?;
             for seen in &state.free_space {
                 let checked = seen.check(&state.acknowledged);

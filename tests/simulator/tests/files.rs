@@ -9,7 +9,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use afield_link::shortcuts::{Shortcut, Shortcuts};
+use afield_link::shortcuts::Shortcut;
 use afield_simulator::{set_page_bytes, simulate};
 
 /// Number of seeds that run by default, in about a minute.
@@ -21,11 +21,26 @@ const LARGE_PAGES: [(usize, u64); 2] = [(16 << 10, 60), (64 << 10, 16)];
 /// Later seeds that have found a fault. They run by default too.
 const FAULT_SEEDS: [u64; 2] = [1270, 5258];
 
-/// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files, copies,
-/// other mounts, a link, or large directories.
-const UNCOVERED: &str = "limit-files no-terminal terminal-state own-proc retained-files fixed-entries no-flush dormant-files birth-times \
-    idle-truncation small-copies coalescing prefetch-programs prefetch-working-directory prefetch-habits prefetch-lookups \
-    prefetch-edits prefetch-mounts prefetch-worktrees prefetch-files prefetch-packages kernel-files keys";
+/// The shortcuts that no run uses, each with the reason why the file client has no state of it to get wrong.
+const UNCOVERED: [Shortcut; 8] = [
+    // These three concern a guest's terminal, and never reach the file client.
+    Shortcut::NoTerminal,
+    Shortcut::Keys,
+    Shortcut::TerminalState,
+    // The FUSE server answers these two from facts about a process: its pid and its cgroup's limits.
+    Shortcut::OwnProc,
+    Shortcut::LimitFiles,
+    // Home chooses the files of its real `/sys` and `/proc` that count as constant. The node caches them like any other, and only
+    // marks them for direct I/O.
+    Shortcut::KernelFiles,
+    // The link merges a frame with the one before it, after the client has sent both. Nothing is answered from those.
+    Shortcut::Coalescing,
+    // The FUSE server holds the only copy of the data, which no other process can change. The client passes its replies on.
+    Shortcut::RetainedFiles,
+];
+
+/// The shortcuts that a watcher suspends for as long as it runs.
+const SUSPENDED: [Shortcut; 2] = [Shortcut::DatedChanges, Shortcut::NewFiles];
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect(name))
@@ -56,21 +71,29 @@ fn guests_see_what_native_processes_could() {
         .zip(&coverage.hits)
         .collect();
     println!(
-        "{} runs, {} observations, {} interrupted writes; hits: {hits:?}",
-        coverage.runs, coverage.observations, coverage.interrupted_writes
+        "{} runs, {} observations, {} interrupted writes, {} protected saves; hits: {hits:?}",
+        coverage.runs, coverage.observations, coverage.interrupted_writes, coverage.protected_saves
     );
 
     assert!(coverage.interrupted_writes > 0 || coverage.runs < SEEDS);
     assert!(coverage.evictions > 0 || coverage.runs < SEEDS);
+    assert!(coverage.protected_saves > 0 || coverage.runs < SEEDS);
 
-    let uncovered: Shortcuts = UNCOVERED.parse().unwrap();
     let is_missed =
-        |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !uncovered.contains(**shortcut);
+        |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !UNCOVERED.contains(shortcut);
     let missed: Vec<_> = Shortcut::ALL.iter().filter(is_missed).collect();
     assert!(
         missed.is_empty() || coverage.runs < SEEDS,
         "no run has used {missed:?}"
     );
+
+    for shortcut in SUSPENDED {
+        let hits = coverage.hits_after_watcher[shortcut as usize];
+        assert!(
+            hits > 0 || coverage.runs < SEEDS,
+            "{shortcut:?} stays off after a watcher has ended"
+        );
+    }
 
     if coverage.runs >= SEEDS {
         for (bytes, seeds) in LARGE_PAGES {

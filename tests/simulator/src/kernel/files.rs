@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use afield_abi::fuse::{
-    AttributesReply, CreateRequest, EntryReply, FileLock, FileSystemReply, FlushRequest, LOCK_FLOCK,
-    LockRequest, Opcode, OpenReply, OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest,
-    SetAttributesRequest, WriteRequest, open_reply_flag, set_flag,
+    AttributesReply, CopyRangeRequest, CreateRequest, EntryReply, FileLock, FileSystemReply, FlushRequest,
+    LOCK_FLOCK, LockRequest, Opcode, OpenReply, OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest,
+    SetAttributesRequest, WriteReply, WriteRequest, open_reply_flag, set_flag,
 };
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
@@ -141,6 +141,11 @@ impl Kernel {
     pub async fn close(&self, thread: &Rc<Thread>, file: File) -> Result<()> {
         self.write_back(&file.inode).await;
 
+        if file.open_flags & open_reply_flag::NO_FLUSH != 0 {
+            self.release(&file);
+            return Ok(());
+        }
+
         // A close is not interrupted.
         let was_killed = thread.is_killed.replace(false);
         let request = FlushRequest {
@@ -198,7 +203,13 @@ impl Kernel {
         Ok(tags(&data))
     }
 
-    pub async fn read(&self, thread: &Rc<Thread>, file: &File, start: usize, count: usize) -> Result<()> {
+    pub async fn read(
+        &self,
+        thread: &Rc<Thread>,
+        file: &File,
+        start: usize,
+        count: usize,
+    ) -> Result<Vec<u32>> {
         file.require(libc::O_WRONLY)?;
         let begun = self.event.get();
         let data = match file.is_direct() {
@@ -221,9 +232,9 @@ impl Kernel {
             self.see(thread, inode, Fact::Size(0, end));
         }
         (start..)
-            .zip(data)
-            .for_each(|(index, tag)| self.see(thread, inode, Fact::Page(index, tag)));
-        Ok(())
+            .zip(&data)
+            .for_each(|(index, tag)| self.see(thread, inode, Fact::Page(index, *tag)));
+        Ok(data)
     }
 
     async fn read_cached(
@@ -337,6 +348,44 @@ impl Kernel {
         Ok(())
     }
 
+    /// `copy_file_range` for the first page.
+    pub async fn copy(&self, thread: &Rc<Thread>, source: &File, target: &File) -> Result<()> {
+        target.require(libc::O_RDONLY)?;
+        let (inode, request) = (
+            &target.inode,
+            CopyRangeRequest {
+                handle_in: source.handle,
+                inode_out: target.inode.id,
+                handle_out: target.handle,
+                length: page_bytes() as u64,
+                ..CopyRangeRequest::default()
+            },
+        );
+        let lock = inode.lock.exclusive().await;
+        match self
+            .ask(thread, Opcode::CopyRange, &source.inode, &[request.as_bytes()])
+            .await
+        {
+            Err(Errno::EXDEV) => drop(lock),
+            Ok(reply) if record::<WriteReply>(&reply).size == 0 => return Ok(()),
+            result => {
+                result?;
+                self.begin_change(thread, &[inode]);
+                inode.pages.borrow_mut().remove(&0);
+                self.bump(inode);
+                inode.set_size(inode.size().max(1));
+                inode.invalidate_attributes();
+                return Ok(());
+            }
+        }
+
+        // `splice_copy_file_range`.
+        match self.read(thread, source, 0, 1).await?.first() {
+            Some(tag) => self.write(thread, target, (0, 1, *tag)).await,
+            None => Ok(()),
+        }
+    }
+
     async fn set_attributes(
         &self,
         thread: &Rc<Thread>,
@@ -369,7 +418,9 @@ impl Kernel {
             ..SetAttributesRequest::default()
         };
         self.set_attributes(thread, &file.inode, request, Change::Size(size))
-            .await
+            .await?;
+        self.see(thread, &file.inode, Fact::Size(size, size));
+        Ok(())
     }
 
     pub async fn chmod(&self, thread: &Rc<Thread>, inode: &Rc<Inode>, mode: u32) -> Result<()> {

@@ -14,15 +14,17 @@ use std::rc::Rc;
 
 use afield_abi::fuse::{
     Attributes, AttributesReply, EntryReply, ForgetOne, GET_HANDLE, GetAttributesRequest, Opcode, ROOT_INODE,
-    ReplyHeader, RequestHeader, Statx,
+    ReplyHeader, RequestHeader, Statx, StatxReply, StatxRequest, StatxTime,
 };
 use afield_file_client::request::encode;
 use afield_file_client::{CallKind, StatCall, Status, basic_status};
 use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Pid};
+use rustix::fs::StatxFlags;
 use zerocopy::{FromBytes, IntoBytes};
 
 pub use self::files::File;
+pub use self::names::NAMES;
 use crate::columns::Store;
 use crate::oracle::{Change, Fact, Number};
 use crate::page_bytes;
@@ -40,6 +42,7 @@ pub struct Inode {
     page_lock: Lock,
     lookups: Cell<u64>,
     attributes: Cell<Attributes>,
+    birth: Cell<Option<StatxTime>>,
     /// Whether `stat` may use the attributes, and whether `read` may use the size.
     is_valid: Cell<bool>,
     is_size_valid: Cell<bool>,
@@ -69,10 +72,14 @@ pub struct Thread {
     pub call: Cell<Option<CallKind>>,
     pub is_exiting: Cell<bool>,
     pub is_killed: Cell<bool>,
+    /// Whether it stands for the sandbox's init, which makes mounts.
+    pub is_mounter: Cell<bool>,
     /// Whether the tracer would repeat a `rename` that succeeds now.
     pub has_stale_rename: Cell<bool>,
     /// The facts that the current call has seen, with the events.
     pub seen: RefCell<Vec<(Number, Fact, usize)>>,
+    /// The result of the current call, if that is a `stat` with exact times.
+    pub status: Cell<Option<(Number, Statx)>>,
 }
 
 /// A request in the FUSE device's queue.
@@ -96,6 +103,8 @@ pub const NEW_FILE: Number = u64::MAX;
 #[derive(Debug)]
 pub struct Kernel {
     pub root: Rc<Inode>,
+    /// The guests' uid.
+    user: u32,
     inodes: RefCell<BTreeMap<u64, Rc<Inode>>>,
     dentries: RefCell<BTreeMap<(u64, String), Rc<Dentry>>>,
     version: Cell<u64>,
@@ -137,6 +146,7 @@ impl Inode {
             page_lock: Lock::default(),
             lookups: Cell::new(0),
             attributes: Cell::new(attributes),
+            birth: Cell::new(None),
             is_valid: Cell::new(false),
             is_size_valid: Cell::new(false),
             version: Cell::new(0),
@@ -171,7 +181,7 @@ impl Inode {
 }
 
 impl Kernel {
-    pub fn new(root: Number) -> Self {
+    pub fn new(root: Number, user: u32) -> Self {
         let attributes = Attributes {
             inode: root,
             mode: libc::S_IFDIR,
@@ -179,6 +189,7 @@ impl Kernel {
         };
         Self {
             root: Inode::new(ROOT_INODE, attributes),
+            user,
             inodes: RefCell::default(),
             dentries: RefCell::default(),
             version: Cell::new(1),
@@ -209,6 +220,18 @@ impl Kernel {
             .extend(inodes.iter().map(|inode| (thread.guest, inode.number)));
     }
 
+    /// Call when the node takes a thread's change to names. Linux would apply a reply that is already on its way even after that change,
+    /// if the receiving thread is slow enough. No FUSE server can prevent that, and the model drops the reply.
+    pub fn outdate_replies(&self, thread: &Thread) {
+        if self.replies.borrow().is_empty() {
+            return;
+        }
+        let (inodes, changing) = (self.inodes.borrow(), self.changing.borrow());
+        let all = inodes.values().chain([&self.root]);
+        all.filter(|inode| changing.contains(&(thread.guest, inode.number)))
+            .for_each(|inode| self.bump(inode));
+    }
+
     fn bump(&self, inode: &Inode) {
         self.version.set(self.version.get() + 1);
         inode.version.set(self.version.get());
@@ -227,7 +250,7 @@ impl Kernel {
             opcode: opcode as u32,
             unique: self.unique.get(),
             inode: inode.id,
-            uid: rustix::process::geteuid().as_raw(),
+            uid: self.user,
             gid: rustix::process::getegid().as_raw(),
             pid: thread.map_or(Pid::NONE, |thread| pid_of(thread.guest)),
             ..RequestHeader::default()
@@ -330,15 +353,46 @@ impl Kernel {
         Ok(reply.attributes)
     }
 
-    pub async fn stat(&self, thread: &Rc<Thread>, inode: &Inode) -> Result<()> {
-        let attributes = match inode.is_valid.get() {
-            true => inode.attributes.get(),
-            false => self.get_attributes(thread, inode, None).await?,
+    /// `fuse_do_statx`.
+    async fn get_status(&self, thread: &Rc<Thread>, inode: &Inode) -> Result<Statx> {
+        let version = self.version.get();
+        let request = StatxRequest {
+            mask: (StatxFlags::BASIC_STATS | StatxFlags::BTIME).bits(),
+            ..StatxRequest::default()
         };
-        self.see_status(thread, inode.number, &basic_status(&attributes));
+        let reply = self
+            .ask(thread, Opcode::Statx, inode, &[request.as_bytes()])
+            .await?;
+        let StatxReply { valid, statx, .. } = record(&reply);
+        let attributes = Attributes {
+            inode: statx.inode,
+            size: statx.size,
+            mode: statx.mode.into(),
+            links: statx.links,
+            mtime: statx.mtime.seconds as u64,
+            mtime_nanoseconds: statx.mtime.nanoseconds,
+            ctime: statx.ctime.seconds as u64,
+            ctime_nanoseconds: statx.ctime.nanoseconds,
+            ..inode.attributes.get()
+        };
+        inode.birth.set(Some(statx.btime));
+        self.change_attributes(inode, attributes, valid, version).await;
+        Ok(statx)
+    }
+
+    pub async fn stat(&self, thread: &Rc<Thread>, inode: &Inode, wants_birth: bool) -> Result<()> {
+        let cached = basic_status(&inode.attributes.get());
+        let status = match (wants_birth, inode.is_valid.get(), inode.birth.get()) {
+            (false, true, _) => cached,
+            (false, false, _) => basic_status(&self.get_attributes(thread, inode, None).await?),
+            (true, true, Some(btime)) => Statx { btime, ..cached },
+            (true, ..) => self.get_status(thread, inode).await?,
+        };
+        self.see_status(thread, inode.number, &status);
 
         // A documented difference: a new, empty file's times are estimates. Those that scripts set are small.
-        if inode.id & ASSIGNED != 0 && attributes.size == 0 && attributes.mtime > 1 << 30 {
+        if inode.id & ASSIGNED != 0 && status.size == 0 && status.mtime.seconds > 1 << 30 {
+            thread.status.take();
             thread
                 .seen
                 .borrow_mut()
@@ -352,13 +406,14 @@ impl Kernel {
         &self,
         thread: &Thread,
         (from, name): (&Inode, &str),
+        wants_birth: bool,
         answer: impl FnOnce(StatCall<'_>) -> Option<Result<Status>>,
     ) -> Option<Result<()>> {
         let result = answer(StatCall {
             from: from.id,
             path: name.as_bytes(),
             follows: false,
-            wants_birth: false,
+            wants_birth,
         })?;
 
         // The oracle knows a file by the number that the kernel saw first.
@@ -390,19 +445,17 @@ impl Kernel {
 
         let see = |fact| thread.seen.borrow_mut().push((number, fact, self.event.get()));
         let mode = u32::from(attributes.mode);
+        let time = |time: StatxTime| crate::oracle::mtime(time.seconds, time.nanoseconds.into());
+        thread.status.set(Some((number, *attributes)));
         see(Fact::Mode(mode));
+        see(Fact::Links(attributes.links));
+        if attributes.btime.seconds != 0 {
+            see(Fact::Birth(time(attributes.btime)));
+        }
         if mode & libc::S_IFMT == libc::S_IFREG {
             let size = attributes.size as usize / page_bytes();
-            for fact in [
-                Fact::Size(size, size),
-                Fact::Links(attributes.links),
-                Fact::Mtime(crate::oracle::mtime(
-                    attributes.mtime.seconds,
-                    attributes.mtime.nanoseconds.into(),
-                )),
-            ] {
-                see(fact);
-            }
+            see(Fact::Size(size, size));
+            see(Fact::Mtime(time(attributes.mtime)));
         }
     }
 

@@ -26,7 +26,7 @@ pub enum Intent {
 }
 
 /// All names that scripts use.
-const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "n"];
+pub const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "n"];
 
 impl Kernel {
     fn dentry(&self, directory: &Inode, name: &str) -> Option<Rc<Dentry>> {
@@ -209,6 +209,10 @@ impl Kernel {
             changes: [(directory.number, entry)]
                 .into_iter()
                 .chain(source.map(|source| (source.number, Change::Link)))
+                .chain(
+                    (opcode == Opcode::MakeDirectory)
+                        .then_some((directory.number, Change::Subdirectories(1))),
+                )
                 .collect(),
             ..self.prepare(
                 Some(thread),
@@ -280,11 +284,15 @@ impl Kernel {
         let _victim = inode.lock.exclusive().await;
 
         self.begin_change(thread, &[&directory, &inode]);
+        let mut changes = vec![
+            (directory.number, Change::Entry(name.to_owned(), None)),
+            (inode.number, Change::Unlink),
+        ];
+        changes.extend(
+            (opcode == Opcode::RemoveDirectory).then_some((directory.number, Change::Subdirectories(-1))),
+        );
         let request = Submitted {
-            changes: vec![
-                (directory.number, Change::Entry(name.to_owned(), None)),
-                (inode.number, Change::Unlink),
-            ],
+            changes,
             ..self.prepare(Some(thread), opcode, &directory, &[name.as_bytes(), &[0]])
         };
         let result = self.submit(request).await;
