@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -69,6 +70,8 @@ fn make() -> TempDir {
     fs::create_dir_all(tree.path().join("d/e")).expect("a directory");
     for (tag, (path, count)) in (1..).zip(FILES) {
         fs::write(tree.path().join(path), pages(tag, count)).expect("a file");
+        // The file service clears the umask.
+        fs::set_permissions(tree.path().join(path), fs::Permissions::from_mode(0o644)).expect("a file");
     }
     std::os::unix::fs::symlink("1", tree.path().join("d/e/b")).expect("a link");
     tree
