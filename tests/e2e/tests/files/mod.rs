@@ -18,6 +18,7 @@ mod mapped_stores;
 mod moved_directories;
 mod named_files;
 mod quiet_directories;
+mod random_calls;
 mod shared_files;
 mod trees;
 mod trials;
