@@ -26,6 +26,9 @@ use super::late_changes::{LateChanges, Verdict};
 use super::{CachePolicy, Result, Tree, bytecode};
 use crate::coherence::{ForeignChange, Subscription};
 
+/// Maximum number of files that are remembered for renewal. A job ends at its first collision.
+const COLLIDED_MAX: usize = 1024;
+
 #[derive(Debug)]
 pub(super) struct Collisions {
     tree: Arc<Tree>,
@@ -48,7 +51,9 @@ impl Collisions {
     /// Decides whether to refuse a request.
     pub(super) fn examine(&self, opcode: Opcode, request: &RequestCursor<'_>) -> bool {
         let verdict = self.cache.coherence().and_then(|session| {
-            let lost = self.begin_claim(session, request).map(Verdict::Collision);
+            let lost = self
+                .begin_claim(session, request)
+                .map(|text| Verdict::Collision(text, None));
             lost.or_else(|| self.late.judge(session, opcode, request.clone()))
         });
         let Some(verdict) = verdict else { return false };
@@ -59,7 +64,7 @@ impl Collisions {
     /// Fails if the request with this `header` has been refused.
     pub(super) fn check(&self, header: &RequestHeader) -> Result<()> {
         match &*self.refused.lock() {
-            Some((unique, Verdict::Collision(_))) if *unique == header.unique => Err(Errno::BUSY),
+            Some((unique, Verdict::Collision(..))) if *unique == header.unique => Err(Errno::BUSY),
             // This makes the node's kernel look the path up again.
             Some((unique, Verdict::Moved)) if *unique == header.unique => Err(Errno::STALE),
             _ => Ok(()),
@@ -73,13 +78,15 @@ impl Collisions {
         // Another process may have come between the examination and the execution.
         let winner = session.and_then(Subscription::end_claim);
 
-        match self
+        let refused = self
             .refused
             .lock()
-            .take_if(|(unique, _)| *unique == header.unique)
-        {
-            Some((_, Verdict::Collision(text))) => return Some(text),
-            Some((_, Verdict::Moved)) | None => {}
+            .take_if(|(unique, _)| *unique == header.unique);
+        if let Some((_, Verdict::Collision(text, file))) = refused {
+            let mut collided = self.late.collided.lock();
+            let file = file.filter(|_| collided.len() < COLLIDED_MAX);
+            collided.extend(file);
+            return Some(text);
         }
         Some(self.describe(&winner?, request))
     }

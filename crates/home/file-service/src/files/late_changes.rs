@@ -42,8 +42,8 @@ pub(super) const DELAY_MAX: Timer = Timer::new("late-changes", Duration::from_se
 /// Why a request is refused.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// Its job must end. The text describes the collision.
-    Collision(String),
+    /// Its job must end. The text describes the collision, and the path names the file that another process has saved.
+    Collision(String, Option<PathBuf>),
     /// It opens a file that has lost the name by which the guest has found it.
     Moved,
 }
@@ -60,6 +60,8 @@ pub(super) struct LateChanges {
     /// The last file that was sought in its repository, and the result. Two writers of one file would otherwise cause a search each time.
     tracked: Mutex<(PathBuf, bool)>,
     pub(super) retries: Retries,
+    /// The files over which jobs were ended.
+    pub(super) collided: Mutex<BTreeSet<PathBuf>>,
 }
 
 /// The data that a request may destroy.
@@ -91,6 +93,7 @@ impl LateChanges {
             locked: Mutex::default(),
             tracked: Mutex::default(),
             retries: Retries::new(tree),
+            collided: Mutex::default(),
         }
     }
 
@@ -366,7 +369,6 @@ impl Trial<'_> {
 }
 
 fn describe(path: PathBuf, when: &str) -> Verdict {
-    Verdict::Collision(format!(
-        "cannot change {path:?}: another process has changed it {when}"
-    ))
+    let text = format!("cannot change {path:?}: another process has changed it {when}");
+    Verdict::Collision(text, Some(path))
 }

@@ -5,7 +5,7 @@
 //!
 //! Removed files are left out, because build tools notice that without comparing times. So are symbolic links and listings.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ffi::{CString, OsString};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
@@ -114,6 +114,11 @@ pub fn edited_since(files: &FileService, position: u64) -> Vec<PathBuf> {
         .iter()
         .filter_map(|inode| missed.first_change(&files.tree, inode.id, 0));
     edited.map(|(path, _)| path).filter(is_closed).collect()
+}
+
+/// Returns the files over which jobs were ended since the last call. Such a job may have built from its own version, which home has refused.
+pub fn take_collided(files: &FileService) -> BTreeSet<PathBuf> {
+    std::mem::take(&mut files.deferral.collisions.late.collided.lock())
 }
 
 /// Returns whether the node has made the latest change to the file at `path`.

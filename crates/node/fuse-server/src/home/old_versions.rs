@@ -39,6 +39,9 @@ const OPENING_TIME: Duration = Duration::from_secs(1);
 /// The number of a file's latest readers that are remembered.
 const READERS_MAX: usize = 8;
 
+/// The number of a file's changes that are remembered.
+const CHANGES_MAX: usize = 8;
+
 /// Maximum number of ancestors that a read clears.
 const ANCESTORS_MAX: usize = 64;
 
@@ -88,11 +91,12 @@ pub(super) struct OldVersions {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By directory and name, since the new version may be another file.
-    suspects: HashMap<u64, HashMap<Box<[u8]>, Suspect>>,
+    /// By directory and name, since the new version may be another file. There is one for each change, oldest first: a later one may be a mere
+    /// precaution, for which home would refuse nothing.
+    suspects: HashMap<u64, HashMap<Box<[u8]>, Vec<Suspect>>>,
     /// The former entries of the files that have lost them.
     replaced: HashMap<u64, Entry>,
-    /// The entries whose invalidation the kernel may not have applied. A read may still give the old version.
+    /// The entries with a suspect that is not settled.
     unsettled: HashSet<Entry>,
     is_applying: bool,
 }
@@ -108,6 +112,8 @@ struct Suspect {
     reads: Option<Reads>,
     /// Whether the file was open for reading and writing, and so may have been read without a request.
     was_open: bool,
+    /// Whether the kernel has applied the invalidation. Until then, a read may still give the old version.
+    is_settled: bool,
     /// The processes that have read the new version, and their ancestors.
     cleared: HashSet<Pid>,
 }
@@ -165,8 +171,6 @@ impl OldVersions {
 
         let (mut state, mut is_any_used) = (self.state.lock(), false);
         for (was_open, (entry, inode, is_replaced)) in changed {
-            let names = state.suspects.entry(entry.0).or_default();
-            let earlier = names.remove(&entry.1).filter(Suspect::is_used);
             let mut suspect = Suspect {
                 view,
                 delay,
@@ -175,13 +179,20 @@ impl OldVersions {
                 guests: Arc::clone(&guests),
                 reads: read(inode),
                 was_open,
+                is_settled: false,
                 cleared: HashSet::default(),
             };
-            earlier.inspect(|earlier| suspect.inherit(earlier));
             suspect.begin(now);
-            is_any_used |= suspect.is_used();
 
-            names.insert(entry.1.clone(), suspect);
+            let names = state.suspects.entry(entry.0).or_default();
+            let suspects = names.entry(entry.1.clone()).or_default();
+            suspects.retain(Suspect::is_used);
+            if suspects.len() == CHANGES_MAX {
+                suspects.remove(CHANGES_MAX / 2);
+            }
+            suspects.push(suspect);
+            is_any_used |= suspects.iter().any(Suspect::is_used);
+
             state.replaced.extend(is_replaced.then(|| (inode, entry.clone())));
             state.unsettled.insert(entry);
         }
@@ -235,16 +246,22 @@ impl OldVersions {
 
         let mut overwritten = Vec::new();
         for entry in entries {
-            let is_old = is_replaced || state.unsettled.contains(&entry);
-            let Some(names) = state.suspects.get_mut(&entry.0) else {
+            let names = state.suspects.get_mut(&entry.0);
+            let Some(suspects) = names.and_then(|names| names.get_mut(&entry.1)) else {
                 continue;
             };
-            match names.get_mut(&entry.1).filter(|it| it.guests.contains(&job)) {
-                Some(suspect) if how == Use::Read && is_old => suspect.add_reader(request.header.pid),
-                Some(suspect) if how == Use::Read => suspect.clear(process_of(tid)?),
+            let is_the_jobs = |suspect: &&mut Suspect| suspect.guests.contains(&job);
+            if how == Use::Overwrite {
                 // Either the job ends now, or the file is its own from here on.
-                Some(_) => overwritten.extend(names.remove(&entry.1)),
-                None => {}
+                overwritten.extend(suspects.extract_if(.., |it| is_the_jobs(&it)));
+                continue;
+            }
+
+            for suspect in suspects.iter_mut().filter(is_the_jobs) {
+                match is_replaced || !suspect.is_settled {
+                    true => suspect.add_reader(request.header.pid),
+                    false => suspect.clear(process_of(tid)?),
+                }
             }
         }
         drop(state);
@@ -252,10 +269,9 @@ impl OldVersions {
         let synchronized = *self.synchronized.lock();
         overwritten
             .retain(|it| process_of(tid).is_some_and(|process| it.includes(server, process, synchronized)));
-        let suspect = overwritten.into_iter().min_by_key(|it| it.view)?;
         Some(FormerView {
-            number: suspect.view,
-            is_late: suspect.delay == Delay::Outage,
+            number: overwritten.iter().map(|it| it.view).min()?,
+            is_late: overwritten.iter().any(|it| it.delay == Delay::Outage),
         })
     }
 
@@ -281,7 +297,10 @@ impl OldVersions {
             suspects, replaced, ..
         } = &mut *self.state.lock();
         suspects.retain(|_, names| {
-            names.retain(|_, suspect| stays(suspect));
+            names.retain(|_, suspects| {
+                suspects.retain(&stays);
+                !suspects.is_empty()
+            });
             !names.is_empty()
         });
         replaced
@@ -292,8 +311,13 @@ impl OldVersions {
 
 impl State {
     fn settle(&mut self, client: &Client) {
-        if !self.is_applying && !client.is_invalidating() {
-            self.unsettled.clear();
+        if self.is_applying || client.is_invalidating() {
+            return;
+        }
+
+        for (directory, name) in self.unsettled.drain() {
+            let suspects = self.suspects.get_mut(&directory).and_then(|it| it.get_mut(&name));
+            suspects.into_iter().flatten().for_each(|it| it.is_settled = true);
         }
     }
 
@@ -330,14 +354,6 @@ impl Suspect {
             true => (self.delay != Delay::Outage).then(|| now + SHORT_TIME),
             false => Some(now + OPENING_TIME),
         };
-    }
-
-    /// Takes over the readers of an `earlier` version of the file. A save by renaming changes its name twice.
-    fn inherit(&mut self, earlier: &Self) {
-        if earlier.cleared.is_empty() {
-            (self.view, self.delay) = (earlier.view, self.delay.max(earlier.delay));
-            (self.reads, self.was_open) = (self.reads.or(earlier.reads), self.was_open || earlier.was_open);
-        }
     }
 
     fn add_reader(&mut self, thread: Pid) {

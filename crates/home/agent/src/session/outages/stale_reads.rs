@@ -3,6 +3,8 @@
 //! Such files are [renewed](stale_sources) at once, again whenever a process ends that may have used them, and when a job starts or ends. They stay
 //! in the lasting list until the session has no job left, so that a later job does that if the session is lost.
 //!
+//! A file over which a job was ended is renewed when the next one starts or ends.
+//!
 //! A stall of under a second counts only for tracked files. Nothing is done for a file that was already open or has been removed, a symbolic link
 //! or a directory listing.
 
@@ -12,7 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use afield_coordination::events::Kind;
-use afield_file_service::files::stale_reads::{edited_since, find, is_result};
+use afield_file_service::files::stale_reads::{edited_since, find, is_result, take_collided};
 use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens};
 use afield_linux::Pid;
 use afield_proto::messages::ToSupervisor;
@@ -68,9 +70,14 @@ impl Outages {
 
     /// Call before `job` starts, and when its first process has exited, before anything can learn of that.
     pub(crate) fn renew_for(&self, job: Pid) {
-        if self.stale.lock().files.is_empty() {
+        let mut collided = take_collided(self.export.files());
+        collided.retain(|file| is_editable(file));
+        let mut pending = self.stale.lock();
+        pending.files.append(&mut collided);
+        if pending.files.is_empty() {
             return;
         }
+        drop(pending);
 
         let is_last = (self.guests.all_deputies().iter()).all(|it| it.pid == job || it.phase().is_ending());
         self.renew(!is_last);
