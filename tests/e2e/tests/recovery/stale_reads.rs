@@ -159,8 +159,8 @@ fn the_output_of_a_job_that_has_collided_is_built_again() {
 /// The job reads no old version: it builds from its own, which never reaches home.
 #[test]
 fn an_output_of_a_refused_version_is_built_again() {
-    let replace = "write('gen.tmp', 'mine'); os.rename('gen.tmp', 'gen.c'); write('build/out', 'mine')";
-    let steps = [HOLD, replace, "os.fsync(sync.fileno())"];
+    let replace = "os.fsync(sync.fileno()); write('gen.c', 'mine'); os.fsync(sync.fileno())";
+    let steps = [HOLD, "write('build/out', 'mine')", replace];
     assert_eq!(
         build_with_status("--node-volume=build", EDIT, steps, 125),
         "new\n"
