@@ -41,7 +41,7 @@ pub enum Upward {
     Message(u64, Option<Notice>),
 }
 
-/// What the agent learns from a message.
+/// The effect of a message on the agent.
 #[derive(Debug, Clone, Copy)]
 pub enum Notice {
     Watch(u32),

@@ -96,7 +96,7 @@ pub struct Edit {
     pub clock: Option<(Duration, Duration)>,
 }
 
-/// What one node's guests have done and seen.
+/// The changes and observations of one node's guests.
 #[derive(Debug, Default)]
 pub struct Timeline {
     pub sights: Vec<Sight>,

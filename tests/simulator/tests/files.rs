@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use afield_link::shortcuts::Shortcut;
 use afield_simulator::{set_page_bytes, simulate};
 
-/// Number of seeds that run by default, in about a minute.
+/// Number of seeds that run by default, in about three minutes.
 const SEEDS: u64 = 1000;
 
 /// The larger page sizes that follow a full series, each with its number of seeds.

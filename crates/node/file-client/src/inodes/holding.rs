@@ -42,7 +42,7 @@ pub struct Holding {
     pub keeps_dates: bool,
     /// With a `holder`, the names that this directory may have, each with what home has listed if it is unchanged since.
     names: HashMap<Box<[u8]>, Option<Listed>>,
-    /// What home has listed as `.` and `..`.
+    /// Home's entries for `.` and `..`.
     dots: [Option<Listed>; 2],
     /// Whether no name has changed since home has begun a listing. It buffers the entries.
     expects_listing: bool,
