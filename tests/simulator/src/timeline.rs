@@ -260,7 +260,11 @@ pub fn build(random: &mut Rng, is_all_dated: bool) -> Vec<Call> {
             6 if !is_all_dated => vec![Open("d/e/a".into(), O_RDWR), write, Close],
             _ => vec![create, write, Close, Stat(directory.into())],
         };
-        calls.push(Stat(output));
+        calls.push(Stat(output.clone()));
+        // Another process may change the file before the node has learned its real ctime.
+        if !is_all_dated && random.bool() {
+            calls.extend([Message, Stat(output)]);
+        }
         calls
     };
     (0..24).flat_map(episode).collect()

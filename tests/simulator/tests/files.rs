@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use afield_link::shortcuts::Shortcut;
-use afield_simulator::{set_page_bytes, simulate};
+use afield_simulator::{Coverage, set_page_bytes, simulate};
 
 /// Number of seeds that run by default, in about three minutes.
 const SEEDS: u64 = 1000;
@@ -64,7 +64,9 @@ fn guests_see_what_native_processes_could() {
         };
 
     let process = Path::new(env!("CARGO_BIN_EXE_process-at-home"));
-    let coverage = simulate(process, seeds).unwrap_or_else(|report| panic!("{report}"));
+    let mut count = 0;
+    let coverage =
+        simulate(process, seeds.inspect(|_| count += 1)).unwrap_or_else(|report| panic!("{report}"));
     let hits: Vec<_> = Shortcut::ALL
         .iter()
         .map(|shortcut| shortcut.name())
@@ -75,30 +77,28 @@ fn guests_see_what_native_processes_could() {
         coverage.runs, coverage.observations, coverage.interrupted_writes, coverage.protected_saves
     );
 
-    assert!(coverage.interrupted_writes > 0 || coverage.runs < SEEDS);
-    assert!(coverage.evictions > 0 || coverage.runs < SEEDS);
-    assert!(coverage.protected_saves > 0 || coverage.runs < SEEDS);
-
-    let is_missed =
-        |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !UNCOVERED.contains(shortcut);
-    let missed: Vec<_> = Shortcut::ALL.iter().filter(is_missed).collect();
-    assert!(
-        missed.is_empty() || coverage.runs < SEEDS,
-        "no run has used {missed:?}"
-    );
-
-    for shortcut in SUSPENDED {
-        let hits = coverage.hits_after_watcher[shortcut as usize];
-        assert!(
-            hits > 0 || coverage.runs < SEEDS,
-            "{shortcut:?} stays off after a watcher has ended"
-        );
-    }
-
-    if coverage.runs >= SEEDS {
+    // A shorter series may miss the rare cases.
+    if count >= SEEDS {
+        check_coverage(&coverage);
         for (bytes, seeds) in LARGE_PAGES {
             set_page_bytes(bytes);
             simulate(process, 0..seeds).unwrap_or_else(|report| panic!("{report}"));
         }
+    }
+}
+
+fn check_coverage(coverage: &Coverage) {
+    assert!(coverage.interrupted_writes > 0);
+    assert!(coverage.evictions > 0);
+    assert!(coverage.protected_saves > 0);
+
+    let is_missed =
+        |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !UNCOVERED.contains(shortcut);
+    let missed: Vec<_> = Shortcut::ALL.iter().filter(is_missed).collect();
+    assert!(missed.is_empty(), "no run has used {missed:?}");
+
+    for shortcut in SUSPENDED {
+        let hits = coverage.hits_after_watcher[shortcut as usize];
+        assert!(hits > 0, "{shortcut:?} stays off after a watcher has ended");
     }
 }
