@@ -244,7 +244,7 @@ impl Writes {
         };
         let remedy = match self.holds_files(pid) {
             true => {
-                ". If both keep using that name, do not name it or its directory in `--own` or the setting `own`"
+                ". If both keep using that name at the same time, do not name it or its directory in `--own` or the setting `own`"
             }
             false => "",
         };
