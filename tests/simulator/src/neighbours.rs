@@ -55,6 +55,22 @@ pub fn job(random: &mut Rng) -> Vec<Call> {
         .collect()
 }
 
+/// Returns the calls of a job that removes its results later, perhaps after a night, and those of a process that does so at the same time.
+pub fn cleaners(random: &mut Rng) -> (Vec<Call>, Call) {
+    let names = ["b", "d/b", "d/e/b"].map(str::to_owned);
+    let mut round = |_| {
+        let mut calls = Vec::new();
+        for name in &names {
+            let write = Write(0, 1, random.u32(100..));
+            calls.extend([Open(name.clone(), O_WRONLY | O_CREAT | O_TRUNC), write, Close]);
+        }
+        calls.push(Message);
+        calls.extend(names.clone().map(Unlink));
+        calls
+    };
+    ((0..4).flat_map(&mut round).collect(), Unlink("b".into()))
+}
+
 fn inspection(random: &mut Rng) -> Vec<Call> {
     let directory = ["", "d/e"][random.usize(..2)];
     let file = |name: &str| format!("{directory}/{name}").trim_start_matches('/').to_owned();

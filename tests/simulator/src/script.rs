@@ -284,10 +284,14 @@ impl Plan {
 
     fn beside(&self, random: &mut Rng) -> Self {
         let mut scripts = vec![Vec::new(); NODES * GUESTS + 1];
-        scripts[0] = neighbours::job(random);
+        let (job, intrusion) = match self.has_outages && random.bool() {
+            true => neighbours::cleaners(random),
+            false => (neighbours::job(random), neighbours::intrusion(random)),
+        };
+        scripts[0] = job;
         Self {
             scripts,
-            intrusion: Some(neighbours::intrusion(random)),
+            intrusion: Some(intrusion),
             shared: None,
             scopes: [Scope::Delegation; NODES],
             has_step: [false; NODES],
