@@ -57,18 +57,20 @@ pub fn job(random: &mut Rng) -> Vec<Call> {
 
 /// Returns the calls of a job that removes its results later, perhaps after a night, and those of a process that does so at the same time.
 pub fn cleaners(random: &mut Rng) -> (Vec<Call>, Call) {
-    let names = ["b", "d/b", "d/e/b"].map(str::to_owned);
-    let mut round = |_| {
-        let mut calls = Vec::new();
-        for name in &names {
-            let write = Write(0, 1, random.u32(100..));
-            calls.extend([Open(name.clone(), O_WRONLY | O_CREAT | O_TRUNC), write, Close]);
-        }
-        calls.push(Message);
-        calls.extend(names.clone().map(Unlink));
-        calls
+    let mut make = |name: &str| {
+        let create = Open(name.into(), O_WRONLY | O_CREAT | O_TRUNC);
+        [create, Write(0, 1, random.u32(100..)), Close, Message]
     };
-    ((0..4).flat_map(&mut round).collect(), Unlink("b".into()))
+    // After a night, the second file renews the lease, without which the removal would wait.
+    let round = |_| {
+        [
+            &make("b")[..],
+            &make("c"),
+            &["b", "c"].map(|name| Unlink(name.into())),
+        ]
+        .concat()
+    };
+    ((0..12).flat_map(round).collect(), Unlink("b".into()))
 }
 
 fn inspection(random: &mut Rng) -> Vec<Call> {
