@@ -14,7 +14,7 @@ const REPLACE: &str = "echo my work > draft; mv draft main";
 const READ: &str = "write('first', 'x'); log = open('log', 'a'); held = open('main'); text = read('main')";
 
 /// Runs the first of `steps` in a job with `options`, cuts the link, and runs `script` at home. The second step follows during the outage,
-/// and any other after it.
+/// and any other after it. A fourth follows an open at home that changes nothing, but invalidates the file.
 fn across_outage(options: &str, script: &str, steps: &[&str], is_tracked: bool) -> (Arena, Outcome) {
     let mut arena = Arena::new(Mode::TCP);
     let mut arena = match is_tracked {
@@ -44,6 +44,11 @@ fn across_outage(options: &str, script: &str, steps: &[&str], is_tracked: bool) 
     until_named(&arena, if steps.len() > 2 { "step 2" } else { "step begun" });
     arena.start_relay(&[]);
     if steps.len() > 2 {
+        kill_process(guest, Signal::USR1).unwrap();
+    }
+    if steps.len() > 3 {
+        until_named(&arena, "step 3");
+        arena.prepare(": >> main");
         kill_process(guest, Signal::USR1).unwrap();
     }
     let outcome = job.wait();
@@ -108,15 +113,32 @@ variants! {
 }
 
 /// A test loop beside the formatter reads the new version first.
-#[test]
-fn the_read_of_another_process_clears_no_writer() {
+fn formats_beside_a_reader(is_opened_again: bool) {
     let formatter =
         "import sys; open('main').read(); print(flush=True); input(); open('main', 'w').write('OLD')";
     let start = format!(
         "{READ}; child = subprocess.Popen(['python3', '-c', {formatter:?}], stdin=-1, stdout=-1); child.stdout.readline()"
     );
-    let last = "os.fsync(log.fileno()); read('main'); child.communicate(b'\\n'); os.fsync(log.fileno())";
-    expect_collision(across_outage(OWN, SAVE, &[&start, "pass", last], false));
+    let (reread, format) = (
+        format!("{SYNC}; read('main')"),
+        format!("{SYNC}; child.communicate(b'\\n'); {SYNC}"),
+    );
+    let both = format!("{reread}; {format}");
+    let steps: &[&str] = match is_opened_again {
+        true => &[&start, "pass", &reread, &format],
+        false => &[&start, "pass", &both],
+    };
+    expect_collision(across_outage(OWN, SAVE, steps, false));
+}
+
+#[test]
+fn the_read_of_another_process_clears_no_writer() {
+    formats_beside_a_reader(false);
+}
+
+#[test]
+fn a_later_invalidation_clears_no_writer() {
+    formats_beside_a_reader(true);
 }
 
 fn succeeds((mut arena, outcome): (Arena, Outcome), script: &str, expected: &str) {
