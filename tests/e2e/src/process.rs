@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_linux::arch::nr;
+use afield_linux::proc::{self, Call};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// The variable that marks everything a test starts; its value is the test's directory.
@@ -178,35 +179,29 @@ impl Process {
 
     /// Returns whether any thread of the process is blocked reading a terminal.
     pub fn is_reading_terminal(&self) -> bool {
-        self.has_thread_in(|call, file| {
+        self.has_thread_in(|call, [file, ..]| {
             let link = fs::read_link(format!("/proc/{}/fd/{file}", self.pid)).unwrap_or_default();
             call == nr::READ && (link.starts_with("/dev/pts") || link == Path::new("/dev/tty"))
         })
     }
 
-    /// Returns whether any thread of the process is blocked in `select` or `poll`.
+    /// Returns whether any thread of the process is blocked in `select` or `poll` without a timeout. In a guest, a call
+    /// that only probes a terminal can also sleep, until the FUSE server has answered.
     pub fn is_polling(&self) -> bool {
-        let calls = [nr::SELECT, nr::PSELECT6, nr::POLL, nr::PPOLL];
-        self.has_thread_in(|call, _| calls.contains(&call))
+        self.has_thread_in(|call, [_, _, third, _, fifth, _]| match call {
+            nr::SELECT | nr::PSELECT6 => fifth == 0,
+            nr::POLL => (third as i32) < 0,
+            nr::PPOLL => third == 0,
+            _ => false,
+        })
     }
 
-    /// Returns whether any thread is blocked in a system call whose number and first argument satisfy
-    /// `is_such`.
-    fn has_thread_in(&self, is_such: impl Fn(u32, u64) -> bool) -> bool {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.pid))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let call = |thread: fs::DirEntry| {
-            let call = fs::read_to_string(thread.path().join("syscall")).ok()?;
-            let mut words = call.split(' ');
-            let number = words.next()?.parse().ok()?;
-            let argument = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
-            Some((number, argument))
-        };
-        threads
-            .filter_map(call)
-            .any(|(number, argument)| is_such(number, argument))
+    /// Returns whether any thread is blocked in a system call whose number and arguments satisfy `is_such`.
+    fn has_thread_in(&self, is_such: impl Fn(u32, [u64; 6]) -> bool) -> bool {
+        let threads = proc::threads(self.pid).unwrap_or_default();
+        threads.into_iter().any(|thread| {
+            matches!(proc::call_now(thread), Call::Blocked(Some(call)) if is_such(call.number, call.arguments))
+        })
     }
 
     /// Returns the CPU time of a live process, in clock ticks.

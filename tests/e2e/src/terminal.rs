@@ -442,7 +442,7 @@ impl Pair {
         self.afield.until_reading();
     }
 
-    /// Waits until `program` is blocked in `select` or `poll`, both natively and under afield.
+    /// Waits until `program` is blocked in `select` or `poll` without a timeout, both natively and under afield.
     #[track_caller]
     pub fn until_ready(&self, program: &str) {
         let runs = |process: &Process| process.comm == program && !process.is_afield();

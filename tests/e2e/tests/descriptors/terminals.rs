@@ -269,7 +269,8 @@ fn vim(mode: Mode) {
     pair.until("first line\nsecond line");
     pair.keys(":w\r");
     pair.until("written");
-    pair.keys(":set laststatus=2\r");
+    // After `updatetime`, vim waits without a timeout.
+    pair.keys(":set laststatus=2 updatetime=1\r");
     pair.until_that("a status line", |terminal| status_line_is_at(terminal, 22));
     pair.keys("\x1a");
     pair.until("Stopped ");
@@ -277,7 +278,7 @@ fn vim(mode: Mode) {
     pair.line("cat text; fg", "second line\n~");
     // Wait for the complete redraw: output for one size may scroll a terminal of another.
     pair.until_that("a status line", |terminal| status_line_is_at(terminal, 22));
-    // vim misses a resize that arrives just before it blocks, and drops keys that arrive with one.
+    // vim misses a resize that interrupts no `select`, and drops keys that arrive with one.
     pair.until_ready("vim");
     pair.resize(12, 50);
     pair.until_that("a status line", |terminal| status_line_is_at(terminal, 10));
