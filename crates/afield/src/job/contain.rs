@@ -68,9 +68,11 @@ impl Container {
             .filter(|_| !self.is_apart)
             .map(|directory| Project { directory, digest: 0 });
 
+        let volumes = view.resources.directories.iter().filter(|it| it.source.is_none());
         Containment {
             project,
             started_in: root.map(ProjectRoot::at),
+            directories_at_home: Vec::from_iter(volumes.map(|it| ProjectRoot::at(&it.target))),
             is_apart: self.is_apart,
             ports: self.ports.clone(),
             private_tmp,

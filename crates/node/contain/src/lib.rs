@@ -31,7 +31,7 @@
 //!
 //! | case | difference |
 //! |---|---|
-//! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd` or a lock. | `EINTR` |
+//! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd`, a lock, or `rmdir` in a job with volumes. | `EINTR` |
 //! | The job is frozen and thawed. | `wait` with `WCONTINUED` reports each child. A parent can also see the stop of one that is just starting or ending. |
 //! | A process at home renames the working directory. | `getcwd` fails with `ENOENT` for a few round trips, until the node has looked up the new name. |
 //! | The link in `/proc/self/fd` of an inherited descriptor | It can be opened, but does not show the name. |

@@ -31,6 +31,7 @@ use tracing::debug;
 use crate::admission::Limits;
 use crate::autogroups;
 use crate::containers::Membership;
+use crate::removable_volumes::Volumes;
 
 /// How often a job's processes are counted.
 const LIMIT_INTERVAL: Duration = Duration::from_millis(200);
@@ -72,7 +73,7 @@ struct Monitor {
 /// Starts a job whose relay is ready.
 pub(crate) fn start(
     supervisor: &Arc<SupervisorState>,
-    files: &Arc<FuseServer>,
+    (files, volumes): (&Arc<FuseServer>, &Arc<Volumes>),
     (spawn, inherited, loan): (&Spawn, HashSet<u64>, &Loan),
     (channel, joined): (Channel<ToInit, FromInit>, Option<(Membership, OwnedFd)>),
     (limits, quota): (&Limits, &Quota),
@@ -151,6 +152,7 @@ pub(crate) fn start(
         refused_ports: Arc::clone(&monitor.refused_ports),
         new_sessions,
         held: Default::default(),
+        volumes: Arc::clone(volumes) as _,
     }
     .start()?;
 

@@ -51,6 +51,7 @@ mod open_files;
 mod outage;
 mod parts;
 mod priority;
+mod removable_volumes;
 mod sandbox;
 mod server;
 pub mod session;

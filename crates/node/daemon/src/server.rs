@@ -104,7 +104,6 @@ impl Node for Server {
 
         (self.supervisor.tree.client()).set_clock_use(spawn.clock_use, afield_link::file_clock::stamp);
 
-        afield_intercept::removals::note_start(&self.supervisor, spawn.pid, &spawn.arguments);
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
 

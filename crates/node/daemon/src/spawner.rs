@@ -29,6 +29,7 @@ use crate::admission::{self, Limits, Quota, QuotaPermit};
 use crate::containers::Containers;
 use crate::keeper::Keeper;
 use crate::loan::{LoanError, LoanState};
+use crate::removable_volumes::Volumes;
 use crate::sandbox::{Sandbox, SandboxError};
 
 /// A task for the thread that starts guests and updates the sandbox's mounts. The thread delegates the work
@@ -108,7 +109,8 @@ pub struct Spawner {
     limits: Limits,
     quota: Quota,
     loan: LoanState,
-    sandbox: Sandbox,
+    sandbox: Arc<Sandbox>,
+    volumes: Arc<Volumes>,
     containers: Containers,
     /// The result of mounting the sandbox's file systems.
     ready: Result<(), SandboxError>,
@@ -124,7 +126,9 @@ impl Spawner {
         new_sandbox: Sandbox,
         ready: Result<(), SandboxError>,
     ) -> Self {
+        let sandbox = Arc::new(new_sandbox);
         Self {
+            volumes: Volumes::new(&sandbox, &supervisor, &files),
             starting: Mutex::default(),
             started: Condvar::new(),
             choosing_cpus: Mutex::default(),
@@ -133,7 +137,7 @@ impl Spawner {
             limits,
             quota,
             loan,
-            sandbox: new_sandbox,
+            sandbox,
             containers: Containers::default(),
             ready,
         }
@@ -210,7 +214,9 @@ impl Spawner {
 
     /// Returns whether the sandbox has no jobs. A relay counts as a guest until its container is gone.
     fn is_empty(&self) -> bool {
-        self.starting.lock().is_empty() && self.supervisor.context.guests.leaders().is_empty()
+        self.starting.lock().is_empty()
+            && self.supervisor.context.guests.leaders().is_empty()
+            && self.volumes.are_settled()
     }
 
     fn replace_volumes(&self, volumes: &[NodeDirectory], keeper: Option<&Keeper>) -> Result<(), LoanError> {
@@ -408,6 +414,9 @@ impl Spawner {
         }
 
         sockets::pass_credentials(&ours).map_err(step("SO_PASSCRED"))?;
+        self.volumes
+            .prepare(spawn)
+            .map_err(step("preparing the volumes"))?;
         PausePoint::SessionSpawn.reach();
         self.sandbox
             .spawn(spawn, seekable, &theirs)
@@ -479,7 +488,7 @@ impl Spawner {
                     let job = (spawn, handles_of(&spawn.descriptors), &*self.sandbox.loan());
                     crate::contained::start(
                         &self.supervisor,
-                        &self.files,
+                        (&self.files, &self.volumes),
                         job,
                         (channel, joined),
                         (&self.limits, &self.quota),

@@ -182,6 +182,14 @@ impl Directory {
         self.restrict(&tree).map(|()| tree)
     }
 
+    /// Returns the mount that `detach` makes from the directory's path on the node.
+    pub fn detach_with(&self, detach: impl Fn(&Path) -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
+        match detach(&self.source)? {
+            tree if self.is_same(&tree) => Ok(tree),
+            _ => Err(Errno::STALE.into()),
+        }
+    }
+
     fn restrict(&self, tree: &OwnedFd) -> io::Result<()> {
         sys::restrict_tree(tree, self.request.is_writable)?;
         sys::set_attributes(tree, libc::MOUNT_ATTR_NODEV, None)

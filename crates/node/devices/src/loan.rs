@@ -241,11 +241,10 @@ impl Loan {
 
     /// Returns a mount of each directory, in order. `detach` makes one from the directory's path on the node.
     pub fn detach_with(&self, detach: impl Fn(&Path) -> io::Result<OwnedFd>) -> io::Result<Vec<OwnedFd>> {
-        let checked = |directory: &Directory| match detach(&directory.source)? {
-            tree if directory.is_same(&tree) => Ok(tree),
-            _ => Err(rustix::io::Errno::STALE.into()),
-        };
-        self.directories.iter().map(checked).collect()
+        self.directories
+            .iter()
+            .map(|it| it.detach_with(&detach))
+            .collect()
     }
 
     pub fn is_empty(&self) -> bool {

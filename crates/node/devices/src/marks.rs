@@ -40,7 +40,7 @@ impl Marks {
 }
 
 /// Also returns the mark of an unknown session on `folder`. Of two that set theirs at once, at least one notices.
-fn mark(folder: &Path, sessions: &SessionMarks) -> io::Result<(OwnedFd, Option<u64>)> {
+pub(crate) fn mark(folder: &Path, sessions: &SessionMarks) -> io::Result<(OwnedFd, Option<u64>)> {
     let offset = |mark: &u64| (mark % SessionMarks::END) as i64;
     let lock = OwnedFd::from(File::open(folder)?);
     sys::record_lock(&lock, libc::F_OFD_SETLK, libc::F_RDLCK, offset(&sessions.own))?;

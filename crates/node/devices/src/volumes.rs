@@ -6,6 +6,7 @@
 //! | `HOME/ID/` | one volume: the first 32 hexadecimal digits of the BLAKE3 hash of its path in jobs |
 //! | `HOME/ID/volume` | the line `afield-volume 1`, then that path |
 //! | `HOME/ID/project` | the [directory at home](projects) for which it was made |
+//! | `HOME/ID/absent` | present after a job has [removed the directory](crate::lent_volume) |
 //! | `HOME/ID/data/` | the job's files |
 //!
 //! Sessions hold a shared `flock` on `volume`, and a removal an exclusive one. That file appears complete and is removed
@@ -178,6 +179,7 @@ impl Volumes {
 /// Removes a volume whose files are gone.
 fn forget(folder: &Path) -> io::Result<()> {
     projects::remove(folder)?;
+    crate::lent_volume::forget_removal(folder)?;
     fs::remove_file(folder.join(RECORD))?;
 
     // A new job may be creating the volume again, and NFS keeps a name for a record that is open.

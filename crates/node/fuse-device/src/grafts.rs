@@ -4,6 +4,8 @@
 //! A *graft* is a mount point, a symbolic link or a read-only directory that exists only in the FUSE server. Requests
 //! that name one never reach home. Home's listing of the parent directory is edited on its way to the kernel.
 
+mod removed;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::path::Path;
@@ -20,6 +22,7 @@ use afield_sync::Mutex;
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, IntoBytes};
 
+pub use self::removed::{Creation, Presence, Verdict};
 use crate::HIDDEN;
 
 /// The first inode ID for the files that the node overlays on home's file tree. These files give guests
@@ -85,6 +88,8 @@ struct Table {
     is_growing: bool,
     /// Home's entries that lead to the node's directories. Guests cannot rename or remove them.
     pinned: Vec<(u64, Box<[u8]>)>,
+    /// The volumes that are not mounted, by index in `grafts`.
+    removed: HashMap<usize, removed::Removed>,
 }
 
 #[derive(Debug)]
@@ -161,6 +166,7 @@ impl Grafts {
     pub fn take(&self) -> Vec<Graft> {
         let mut table = self.table.lock();
         table.names.clear();
+        table.removed.clear();
         table.grafts.drain(..).map(|(graft, _)| graft).collect()
     }
 
@@ -214,7 +220,7 @@ impl Grafts {
         let refusal = match opcode {
             Opcode::Lookup => {
                 match table.find(inode, name(0, 0)?) {
-                    Some(index) => return Some(table.look_up(index)),
+                    Some(index) => return Some(table.look_up(index, FOREVER_SECONDS)),
                     None if is_graft(inode) => return Some(Err(Errno::ENOENT)),
                     None if table.is_growing => _ = table.pending.insert(header.unique, Pending::Lookup),
                     None => {}
@@ -349,11 +355,11 @@ impl Table {
         })
     }
 
-    fn look_up(&self, index: usize) -> Result<Vec<u8>, Errno> {
+    fn look_up(&self, index: usize, valid_seconds: u64) -> Result<Vec<u8>, Errno> {
         let attributes = self.attributes(index)?;
         let entry = EntryReply {
             inode: attributes.inode,
-            entry_valid: FOREVER_SECONDS,
+            entry_valid: valid_seconds,
             attributes_valid: FOREVER_SECONDS,
             attributes,
             ..EntryReply::default()

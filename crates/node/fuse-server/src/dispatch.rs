@@ -36,6 +36,7 @@ use afield_abi::fuse::{
 use afield_context::pacing;
 use afield_file_client::request::{Request, data_reply, error_reply};
 use afield_fuse_device::connections::connection_of;
+use afield_fuse_device::grafts::Verdict;
 use afield_fuse_device::write_coalescing::WRITE_HEAD_BYTES;
 use afield_fuse_device::{HANDLE, HIDDEN, PROC, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX};
 use afield_guests::GuestThread;
@@ -113,12 +114,15 @@ pub(crate) fn complete(
 /// # Errors
 /// Returns the positive errno to reply with.
 pub(crate) fn serve_one(server: &Arc<FuseServer>, request: Request<'_>) -> Result<Outcome, Errno> {
-    if let Some(body) = server
-        .tree
-        .grafts
-        .answer(request.opcode, &request.header, request.body())
-    {
-        return Ok(Outcome::Reply(data_reply(request.header.unique, &[&body?])));
+    let (grafts, header) = (&server.tree.grafts, request.header);
+    let body = match grafts.examine_removed(request.opcode, &header, request.body()) {
+        None => grafts.answer(request.opcode, &header, request.body()),
+        Some(Verdict::Reply(body)) => Some(body),
+        Some(Verdict::Wait) => return Ok(Outcome::Later),
+        Some(Verdict::Creation(path, creation)) => return server.create_volume(header, path, creation),
+    };
+    if let Some(body) = body {
+        return Ok(Outcome::Reply(data_reply(header.unique, &[&body?])));
     }
 
     if request.opcode == Opcode::Read && request.header.inode & (HANDLE | SPECIAL) != 0 {

@@ -113,4 +113,4 @@ mod used_directories;
 
 pub use crate::proc::NODE_FACTS;
 pub use crate::readers::drain_requests;
-pub use crate::server::{FuseServer, Queues, WriteOut};
+pub use crate::server::{FuseServer, Queues, RemovedVolumes, WriteOut};

@@ -1,17 +1,21 @@
 //! The state that the FUSE server's threads share.
 
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
+use afield_abi::fuse::RequestHeader;
 use afield_content_cache::Store;
 use afield_context::Context;
 use afield_context::threads::{Queue, Task};
 use afield_context::tracer::{TracerCommand, TracerQueue};
+use afield_file_client::request::{data_reply, error_reply};
 use afield_fuse_device::connections::ConnectionSet;
+use afield_fuse_device::grafts::Creation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_link::wire::Descriptor;
-use afield_linux::Pid;
-use afield_proxies::Proxies;
+use afield_linux::{Errno, Pid};
+use afield_proxies::{Outcome, Proxies};
 use afield_sync::{Condvar, Mutex, rank};
 use afield_tree::Tree;
 
@@ -27,6 +31,12 @@ pub trait WriteOut: fmt::Debug + Send + Sync {
     /// # Errors
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
+}
+
+/// Mounts the volumes that jobs make again after they have removed them.
+pub trait RemovedVolumes: fmt::Debug + Send + Sync {
+    /// Has a request [answered](FuseServer::answer) that creates the volume at `path`. Must not wait.
+    fn create(&self, header: RequestHeader, path: PathBuf, creation: Creation) -> io::Result<()>;
 }
 
 /// The ways in which the FUSE server reaches the other parts of the session.
@@ -68,6 +78,7 @@ pub struct FuseServer {
     pub(crate) moved_directories: crate::moved_directories::MovedDirectories,
     pub(crate) used_directories: crate::used_directories::UsedDirectories,
     pub(crate) revalidation: revalidate::Revalidation,
+    removed_volumes: OnceLock<Box<dyn RemovedVolumes>>,
 }
 
 impl FuseServer {
@@ -100,6 +111,7 @@ impl FuseServer {
             moved_directories: Default::default(),
             used_directories: Default::default(),
             revalidation: revalidate::Revalidation::default(),
+            removed_volumes: OnceLock::new(),
         }
     }
 
@@ -147,6 +159,37 @@ impl FuseServer {
     /// Closes the shared directories that the deputy of a departing guest holds for none of its `descriptors`.
     pub fn close_unused_directories(&self, pid: Pid, descriptors: &[Descriptor]) {
         self.home.shared_directories.close_unused(self, pid, descriptors);
+    }
+
+    /// Call before the first guest starts.
+    pub fn set_removed_volumes(&self, volumes: Box<dyn RemovedVolumes>) {
+        self.removed_volumes.get_or_init(|| volumes);
+    }
+
+    pub(crate) fn create_volume(
+        &self,
+        header: RequestHeader,
+        path: PathBuf,
+        creation: Creation,
+    ) -> Result<Outcome, Errno> {
+        let volumes = self.removed_volumes.get().ok_or(Errno::EROFS)?;
+        let Err(error) = volumes.create(header, path.clone(), creation) else {
+            return Ok(Outcome::Later);
+        };
+
+        // No lookup may wait for a mount that nothing makes.
+        for (unique, reply) in self.tree.grafts.finish_mounting(&path) {
+            self.answer(unique, reply);
+        }
+        Err(Errno::from(&error))
+    }
+
+    /// Answers a request that [`RemovedVolumes`] has taken over.
+    pub fn answer(&self, unique: u64, body: Result<Vec<u8>, Errno>) {
+        self.reply(&match body {
+            Ok(body) => data_reply(unique, &[&body]),
+            Err(errno) => error_reply(unique, errno),
+        });
     }
 
     /// Writes a FUSE reply, including its header, to the node's kernel.

@@ -124,7 +124,6 @@ pub mod queue_access;
 mod queues;
 mod receivers;
 pub mod refused_ports;
-pub mod removals;
 mod rendezvous;
 pub mod segments;
 mod semaphores;

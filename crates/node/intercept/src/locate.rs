@@ -5,7 +5,7 @@
 
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use afield_abi::syscalls::nr;
 use afield_context::Context;
@@ -48,6 +48,8 @@ pub(super) struct Location {
     pub is_local: bool,
     /// Set if the path ends in a directory of `--node-dir` or `--node-volume`. Tells whether the file exists.
     pub in_node_directory: Option<bool>,
+    /// Set if the path leads to such a directory itself.
+    pub node_directory: Option<PathBuf>,
 }
 
 impl Location {
@@ -136,6 +138,11 @@ pub(super) fn locate(
         };
         match route {
             Route::Inside { exists } => return Ok(Location::on_node(exists)),
+            Route::Top(path) => {
+                let mut location = Location::on_node(true);
+                location.node_directory = Some(path);
+                return Ok(location);
+            }
             Route::Through(path) => {
                 (owner, link, rest) = (tid, MagicLink::Root, path);
                 continue;

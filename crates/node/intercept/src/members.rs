@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,12 +27,18 @@ use crate::forwarded::ReplyAction;
 use crate::held_calls::HeldCalls;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
 use crate::refused_ports::RefusedPorts;
-use crate::{SupervisorState, handlers, paths};
+use crate::{SupervisorState, handlers, locate, paths};
 
 /// How often the calls that wait for home are checked, since nothing reports a member's signal or death.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the thread pauses while the job's init is behind.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Removes the directories of volumes, which the kernel refuses for a mount point.
+pub trait RemovableVolumes: Send + Sync {
+    /// Acts like `rmdir` by a member of the job of `guest`. It may wait for home.
+    fn remove(&self, guest: Pid, path: &Path) -> Result<(), Errno>;
+}
 
 /// The calls of one job.
 pub struct MemberCalls {
@@ -46,6 +52,7 @@ pub struct MemberCalls {
     /// The queue of the thread that answers `setsid`, for a job with idle priority.
     pub new_sessions: Option<SyncSender<Notification>>,
     pub held: HeldCalls,
+    pub volumes: Arc<dyn RemovableVolumes>,
 }
 
 impl MemberCalls {
@@ -143,6 +150,8 @@ impl MemberCalls {
                 !is_directory(call.tid, call.arguments[0] as u32) && !self.locks_temporary_file(call)
             }
             (nr::MMAP, _) => !maps_fuse_file(call),
+            (nr::RMDIR | nr::UNLINKAT, _) => !removed_path(call)
+                .is_ok_and(|(_, path)| self.supervisor.descriptors.directories.has_name(&path)),
             (_, Some(Contained::Inherited)) => !self.is_at_home(call),
             _ => false,
         }
@@ -218,6 +227,7 @@ impl MemberCalls {
                 return Err(errno);
             }
             (nr::GETCWD, _) => return self.working_directory(&call),
+            (nr::RMDIR | nr::UNLINKAT, _) => return self.remove_directory(&call),
             (nr::SETSID, _) => {
                 let is_queued = self
                     .new_sessions
@@ -251,6 +261,34 @@ impl MemberCalls {
 
     fn has_other_user(&self, tid: Pid) -> io::Result<bool> {
         Ok(self.supervisor.context.is_privileged() && self.job.has_other_user(tid)?)
+    }
+
+    fn remove_directory(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
+        let (directory, path) = removed_path(call.notification)?;
+        // With a final slash, the kernel still refuses a symbolic link.
+        let length = path
+            .iter()
+            .rposition(|&byte| byte != b'/')
+            .map_or(0, |last| last + 1);
+        let location = locate::locate(
+            &self.supervisor.descriptors,
+            call.tid,
+            directory,
+            &path[..length],
+            false,
+        );
+        let volume = location.ok().and_then(|it| it.node_directory);
+        let Some(volume) = volume.filter(|_| self.has_other_user(call.tid).is_ok_and(|has| !has)) else {
+            return Ok(EXECUTE);
+        };
+
+        let (volumes, listener) = (Arc::clone(&self.volumes), Arc::clone(call.listener));
+        let (guest, notification) = (call.pid, *call.notification);
+        start("volume", move || {
+            let result = volumes.remove(guest, &volume).map_or_else(Errno::negated, |()| 0);
+            respond(&listener, &notification, Answer::Result(result));
+        })?;
+        Ok(Verdict::Later)
     }
 
     /// Handles a call by which root becomes another user.
@@ -363,6 +401,15 @@ fn has_control_data(call: &InterceptedCall) -> io::Result<bool> {
     let (mut length, offset) = ([0; 8], std::mem::offset_of!(libc::msghdr, msg_controllen) as u64);
     memory::read(call.tid, call.arguments[1].wrapping_add(offset), &mut length)?;
     Ok(length != [0; 8])
+}
+
+/// Returns the directory descriptor and the path of `rmdir` or `unlinkat`.
+fn removed_path(call: &Notification) -> Result<(u32, Vec<u8>), Errno> {
+    let (directory, address) = match (call.number as u32, call.arguments) {
+        (nr::RMDIR, [address, ..]) => (locate::CWD, address),
+        (_, [directory, address, ..]) => (directory as u32, address),
+    };
+    Ok((directory, locate::read_path(call.tid, address)?))
 }
 
 /// Any other intercepted `fcntl` concerns a record lock.

@@ -31,7 +31,9 @@ pub struct NodeDirectories(RwLock<Vec<(PathBuf, Arc<OwnedFd>)>>, AtomicBool);
 pub(crate) enum Route {
     /// It enters none of the directories.
     Outside,
-    /// It ends in one of them.
+    /// It ends at the one with this path.
+    Top(PathBuf),
+    /// It ends further down.
     Inside { exists: bool },
     /// It leaves them again, and is equivalent to this absolute path.
     Through(Vec<u8>),
@@ -59,8 +61,12 @@ impl NodeDirectories {
         self.0.read().is_empty()
     }
 
-    pub(crate) fn all(&self) -> Vec<(PathBuf, Arc<OwnedFd>)> {
-        self.0.read().clone()
+    /// Returns whether the last component of `path` is the name of one of the directories.
+    pub(crate) fn has_name(&self, path: &[u8]) -> bool {
+        // `Path` would ignore a final dot, with which `rmdir` fails.
+        let name = path.rsplit(|&byte| byte == b'/').find(|name| !name.is_empty());
+        let directories = self.0.read();
+        (directories.iter()).any(|(top, _)| top.file_name().map(OsStr::as_bytes) == name)
     }
 
     /// Returns the directory that has an absolute path, and the rest of the path.
@@ -122,7 +128,11 @@ impl NodeDirectories {
                 route = Route::Through(rest.into_os_string().into_vec());
             }
         }
-        Ok(self.find(&at).map_or(route, |_| Route::Inside { exists: true }))
+        Ok(match self.find(&at) {
+            Some((_, rest)) if rest.as_os_str().is_empty() => Route::Top(at),
+            Some(_) => Route::Inside { exists: true },
+            None => route,
+        })
     }
 
     /// Returns the target of a known symbolic link. Fails if the node should have the file, and does not.

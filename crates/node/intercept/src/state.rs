@@ -41,7 +41,6 @@ pub struct SupervisorState {
     pub(crate) queues: Option<OwnedFd>,
     /// Whether guests are restricted to a subset of the node's CPUs.
     pub(crate) has_cpu_limit: bool,
-    pub(crate) removals: crate::removals::Removals,
 }
 
 impl SupervisorState {
@@ -69,7 +68,6 @@ impl SupervisorState {
             segments: Arc::new(segments),
             queues,
             has_cpu_limit,
-            removals: crate::removals::Removals::default(),
         }
     }
 }

@@ -26,7 +26,6 @@ impl Supervisor for SupervisorState {
     }
 
     fn ended(&self, pid: Pid, status: i32, usage: Usage) {
-        crate::removals::explain(self, pid, status);
         waits::ended(&self.calls, pid, status, usage);
     }
 

@@ -62,6 +62,8 @@ pub struct Containment {
     pub description: Vec<u8>,
     /// The project in which `afield stop` ends the job, even if it has a container of its own.
     pub started_in: Option<ProjectRoot>,
+    /// Home's directories at the paths of the volumes. A new one brings back a volume that a job has removed.
+    pub directories_at_home: Vec<ProjectRoot>,
 }
 
 /// A directory's inode number and birth time. Its device number is omitted, since a restart can change that.

@@ -157,12 +157,12 @@ fn no_volume_is_proposed_for_a_target_of_make() {
 }
 
 #[test]
-fn removing_a_volume_is_explained() {
+fn a_contained_job_removes_a_volume_and_makes_it_again() {
     scenario(Mode::EMBEDDED, "removing_volumes");
 }
 
 #[test]
-fn the_failure_of_cargo_clean_is_explained() {
+fn cargo_cleans_a_volume() {
     scenario(Mode::EMBEDDED, "cargo_clean");
 }
 

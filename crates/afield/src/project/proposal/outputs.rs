@@ -86,16 +86,8 @@ pub(super) fn find(root: &Path) -> Vec<Output> {
     }
 
     for (names, output, purpose) in [
-        (
-            &GRADLE[..],
-            "build",
-            "Gradle's outputs; `gradle clean` empties it and then fails, so run that by itself",
-        ),
-        (
-            &["pom.xml"],
-            "target",
-            "Maven's outputs; `mvn clean` needs -Dmaven.clean.failOnError=false",
-        ),
+        (&GRADLE[..], "build", "Gradle's outputs"),
+        (&["pom.xml"], "target", "Maven's outputs"),
     ] {
         all.extend(modules(root, names).map(|module| Output::new(module.join(output), purpose)));
     }

@@ -20,6 +20,7 @@ mod pids;
 mod priority;
 mod processes;
 mod publishing;
+mod renames;
 mod servers;
 mod services;
 mod ssh_agent;
@@ -335,7 +336,8 @@ impl MainLoop {
             )?;
 
             if !events[0].is_empty() {
-                self.handle_session(init.session.receive()?)?;
+                let (message, received) = init.session.receive_with()?;
+                self.handle_session(message, received.descriptor)?;
             }
             if !events[1].is_empty() {
                 self.handle_relay(init.relay.receive()?)?;
@@ -353,13 +355,17 @@ impl MainLoop {
         }
     }
 
-    fn handle_session(&mut self, message: ToInit) -> io::Result<()> {
+    fn handle_session(&mut self, message: ToInit, descriptor: Option<OwnedFd>) -> io::Result<()> {
         let resize = || self.init.relay.send(&ToRelay::Resize);
         match message {
             ToInit::Join => Err(afield_linux::Errno::EPROTO.into()),
             ToInit::Fail(why) => Err(io::Error::other(why)),
             ToInit::Start => self.start(),
             ToInit::Call(call) => calls::dispatch(&self.init, call),
+            ToInit::Rename(call, volume) => self.init.spawn(move |_| {
+                let session = Channel::<_, ()>::from(descriptor.ok_or(afield_linux::Errno::EMFILE)?);
+                session.send(&renames::move_to_volume(&call, volume.as_ref()))
+            }),
             ToInit::Signal {
                 signal: libc::SIGWINCH,
                 ..

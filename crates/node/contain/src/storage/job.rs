@@ -127,22 +127,29 @@ impl JobDirectory {
 }
 
 /// Sockets and FIFOs hold no data, and are omitted.
-fn copy_entries(source: &Path, entries: &[OsString], target: &Path) -> io::Result<()> {
+pub(crate) fn copy_entries(source: &Path, entries: &[OsString], target: &Path) -> io::Result<()> {
     let mut paths = Vec::from_iter(entries.iter().map(PathBuf::from));
+    let mut copies = Vec::new();
     while let Some(path) = paths.pop() {
         let (from, to) = (source.join(&path), target.join(&path));
         let status = fs::symlink_metadata(&from)?;
         if status.is_dir() {
             fs::create_dir(&to)?;
-            fs::set_permissions(to, status.permissions())?;
+            fs::set_permissions(&to, status.permissions())?;
             for entry in fs::read_dir(from)? {
                 paths.push(path.join(entry?.file_name()));
             }
         } else if status.is_symlink() {
-            std::os::unix::fs::symlink(fs::read_link(from)?, to)?;
+            std::os::unix::fs::symlink(fs::read_link(from)?, &to)?;
         } else if status.is_file() {
-            fs::copy(from, to)?;
+            fs::copy(from, &to)?;
+        } else {
+            continue;
         }
+        copies.push((to, status.modified()?));
     }
-    Ok(())
+
+    // Filling a directory changes its time.
+    let set_time = |(path, time)| fs::set_times_nofollow(path, fs::FileTimes::new().set_modified(time));
+    copies.into_iter().try_for_each(set_time)
 }

@@ -202,6 +202,7 @@ impl FirstProcess {
             has_cpu_limit: terms.has_cpu_limit,
             lowers_autogroups: terms.lowers_autogroups,
             is_root: spawn.ids[..3].contains(&0),
+            has_directories: guest.has_directories,
             has_single_owner: guest.correct_owners,
             shares_directory: spawn
                 .descriptors

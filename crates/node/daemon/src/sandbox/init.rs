@@ -335,6 +335,8 @@ fn serve(
             }
             Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
             Ok(Command::AttachVolumes(targets)) => _parents = volumes::attach_in_init(targets, answers),
+            Ok(Command::Remount(path, mode)) => super::remounting::remount(path, mode, answers),
+            Ok(Command::MakeDirectory(path)) => super::remounting::make_directory(path, answers),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,
             Err(error) => guest::report(
                 &answers,

@@ -20,6 +20,7 @@ mod formats;
 mod guest;
 pub mod init;
 pub mod mounts;
+mod remounting;
 mod subordinate;
 mod volumes;
 
@@ -434,6 +435,10 @@ enum Command {
     Mount(Vec<MountPoint>),
     /// Tells init to mount [`volumes`] at these paths. It gets them on the socket sent with this command.
     AttachVolumes(Vec<OsString>),
+    /// Tells init to have the volume at this path [mounted again](remounting), with this mode.
+    Remount(OsString, u32),
+    /// Tells init to fork a process that makes this directory.
+    MakeDirectory(OsString),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -84,7 +84,7 @@ impl Sandbox {
         Ok(())
     }
 
-    fn detach(&self, source: &Path) -> io::Result<OwnedFd> {
+    pub(super) fn detach(&self, source: &Path) -> io::Result<OwnedFd> {
         let (ours, theirs) = Channel::<(), Result<(), Errno>>::pair()?;
         self.stage.send_with(&source.into(), theirs)?;
 

@@ -9,6 +9,7 @@ pub mod locks;
 mod members;
 pub mod translator;
 
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -50,6 +51,8 @@ pub enum ToInit {
     Hold(Hold),
     /// Init is to answer this call.
     Call(MemberCall),
+    /// Init is to complete this `rename` to the path of a removed volume. The message carries a channel for the result.
+    Rename(MemberCall, OsString),
     /// The job must end with 125, for this reason.
     Fail(String),
 }

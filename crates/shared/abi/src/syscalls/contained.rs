@@ -107,6 +107,8 @@ pub struct ContainedFilter {
     pub lowers_autogroups: bool,
     /// Whether the job starts as root, and so can change its user.
     pub is_root: bool,
+    /// Whether the job has directories of the node, among which it may remove the volumes.
+    pub has_directories: bool,
     /// Whether the sandbox maps only one user and group.
     pub has_single_owner: bool,
     /// Whether the job inherits an offset from home. It may seek on any duplicate, and no filter can be added later.
@@ -163,6 +165,10 @@ impl ContainedFilter {
         }
 
         match (row.number, row.contained()) {
+            (nr::RMDIR, _) if self.has_directories => return filter.otherwise(Action::Notify),
+            (nr::UNLINKAT, _) if self.has_directories => {
+                filter.rule(&[third.is(libc::AT_REMOVEDIR as u32)], Action::Notify);
+            }
             (nr::SETSID, _) if self.lowers_autogroups => return filter.otherwise(Action::Notify),
             (nr::SETUID | nr::SETFSUID | nr::SETREUID | nr::SETRESUID, _) if self.is_root => {
                 let users: &[Word] = match row.number {
