@@ -3,6 +3,7 @@
 //! | call | how it gets here | result |
 //! |---|---|---|
 //! | `rmdir` | The filter reports it, since the kernel refuses it for a mount point. | Dropping the entry detaches the volume in every job. |
+//! | `rmdir` above it | likewise | The job's init reports success, and the directory stays. |
 //! | `mkdir` | FUSE | The volume is [mounted again](Sandbox::remount). |
 //! | `rename` of a directory | FUSE | It fails while a tracer holds the caller. The job's init then moves the files, and the tracer replaces the result. |
 //!

@@ -227,7 +227,7 @@ impl MemberCalls {
                 return Err(errno);
             }
             (nr::GETCWD, _) => return self.working_directory(&call),
-            (nr::RMDIR | nr::UNLINKAT, _) => return self.remove_directory(&call),
+            (nr::RMDIR | nr::UNLINKAT, _) => return self.remove_directory(&call, member),
             (nr::SETSID, _) => {
                 let is_queued = self
                     .new_sessions
@@ -263,7 +263,7 @@ impl MemberCalls {
         Ok(self.supervisor.context.is_privileged() && self.job.has_other_user(tid)?)
     }
 
-    fn remove_directory(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    fn remove_directory(&self, call: &InterceptedCall, member: &Member) -> Result<Verdict, Errno> {
         let (directory, path) = removed_path(call.notification)?;
         // With a final slash, the kernel still refuses a symbolic link.
         let length = path
@@ -277,10 +277,12 @@ impl MemberCalls {
             &path[..length],
             false,
         );
-        let volume = location.ok().and_then(|it| it.node_directory);
-        let Some(volume) = volume.filter(|_| self.has_other_user(call.tid).is_ok_and(|has| !has)) else {
-            return Ok(EXECUTE);
+        let Some(volume) = location.ok().and_then(|it| it.node_directory) else {
+            return self.pass_to_init(call, member);
         };
+        if self.has_other_user(call.tid)? {
+            return Ok(EXECUTE);
+        }
 
         let (volumes, listener) = (Arc::clone(&self.volumes), Arc::clone(call.listener));
         let (guest, notification) = (call.pid, *call.notification);

@@ -61,12 +61,12 @@ impl NodeDirectories {
         self.0.read().is_empty()
     }
 
-    /// Returns whether the last component of `path` is the name of one of the directories.
+    /// Returns whether the last component of `path` is the name of one of the directories, or of one above it.
     pub(crate) fn has_name(&self, path: &[u8]) -> bool {
         // `Path` would ignore a final dot, with which `rmdir` fails.
         let name = path.rsplit(|&byte| byte == b'/').find(|name| !name.is_empty());
         let directories = self.0.read();
-        (directories.iter()).any(|(top, _)| top.file_name().map(OsStr::as_bytes) == name)
+        (directories.iter()).any(|(top, _)| top.iter().any(|it| Some(it.as_bytes()) == name))
     }
 
     /// Returns the directory that has an absolute path, and the rest of the path.

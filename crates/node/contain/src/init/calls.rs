@@ -19,7 +19,7 @@ use rustix::thread::{
     set_capabilities,
 };
 
-use super::{Init, connections, locks, pids, publishing, watches};
+use super::{Init, connections, locks, pids, publishing, volumes, watches};
 
 /// How often a member that waits for a lock at home tries again.
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,6 +40,7 @@ pub(super) fn dispatch(init: &Arc<Init>, call: MemberCall) -> io::Result<()> {
         nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH => watches::change,
         nr::FLOCK | nr::FCNTL => locks::lock,
         nr::KILL | nr::PIDFD_OPEN => pids::check,
+        nr::RMDIR | nr::UNLINKAT => volumes::remove_parent,
         nr::PRCTL => forbid_dumps,
         nr::SCHED_SETAFFINITY => set_affinity,
         _ => |_, _| Err(Errno::ENOSYS),

@@ -20,17 +20,18 @@ mod pids;
 mod priority;
 mod processes;
 mod publishing;
-mod renames;
 mod servers;
 mod services;
 mod ssh_agent;
 mod terminal;
 mod unreachable;
+mod volumes;
 mod watches;
 
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -82,6 +83,8 @@ struct Init {
     watches: Watches,
     locks: Locks,
     pids: Pids,
+    /// The paths of the job's volumes.
+    volumes: Vec<PathBuf>,
 }
 
 impl Init {
@@ -276,6 +279,9 @@ impl MainLoop {
                 first: first_pid.unwrap_or(first.group),
                 is_confined: settings.containment.confinement.is_some(),
             },
+            volumes: Vec::from_iter(
+                (settings.containment.directories_at_home.iter()).map(|it| PathBuf::from(&it.path)),
+            ),
             session,
             relay: Arc::clone(relay),
             ticket,
@@ -364,7 +370,7 @@ impl MainLoop {
             ToInit::Call(call) => calls::dispatch(&self.init, call),
             ToInit::Rename(call, volume) => self.init.spawn(move |_| {
                 let session = Channel::<_, ()>::from(descriptor.ok_or(afield_linux::Errno::EMFILE)?);
-                session.send(&renames::move_to_volume(&call, volume.as_ref()))
+                session.send(&volumes::move_to_volume(&call, volume.as_ref()))
             }),
             ToInit::Signal {
                 signal: libc::SIGWINCH,
