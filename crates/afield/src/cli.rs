@@ -333,8 +333,9 @@ pub struct Move {
 #[derive(Debug, Args)]
 #[command(
     after_help = "If there is no afield.toml in or above this directory, this writes one that suits the project. It then \
-                  shows the file and asks for your approval. Jobs ignore the file until you have approved it, and \
-                  again after each change, because it may come from someone else. If an existing file lacks something \
+                  shows the file and asks for your approval. Jobs ignore the file until you have approved it, because \
+                  it may come from someone else. If it then changes or disappears, they keep the last approved options, \
+                  without the ports and the entries of `own` that you have deleted. If an existing file lacks something \
                   that afield would propose today, this shows that, and on a terminal offers to add it."
 )]
 pub struct Init {

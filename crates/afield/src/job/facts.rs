@@ -6,6 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use afield_deputy::run::program;
+use afield_link::secure::files::FileError;
 use afield_proto::print_notice;
 
 use super::fallback;
@@ -13,7 +14,7 @@ use crate::cli::Run;
 use crate::config::{ConfigError, PathBase, Settings};
 use crate::failure::Failure;
 use crate::project::git::GitVariables;
-use crate::project::{self, Approval, ProjectFile};
+use crate::project::{self, Approvals, Approved, FileState, ProjectFile};
 
 /// Exists only in a sandbox, whose job already has its options.
 const SANDBOX_MARK: &str = "/.afield/proc";
@@ -29,24 +30,19 @@ pub struct Facts {
     pub temporary: Option<OsString>,
     /// Whether an `afield.toml` has been looked for.
     pub seeks_project: bool,
-    pub project: Option<Found>,
+    pub project: Option<Approved>,
+    pub ignored: Option<Ignored>,
     /// For a job that may fall back, the notice that says why no node takes it.
     pub absence: Option<String>,
 }
 
-/// The `afield.toml` that the user may expect to apply.
-pub struct Found {
-    pub file: ProjectFile,
-    pub whereabouts: Whereabouts,
-}
-
-pub enum Whereabouts {
-    /// With its approval, or the reason why that is unknown.
-    InProject(Result<Approval, String>),
-    /// In the main checkout, or above the job's linked worktree.
-    OutsideWorktree,
-    /// Only its approval is left.
-    Removed,
+/// An `afield.toml` that the user may expect to apply, and that does not.
+pub enum Ignored {
+    Unapproved(ProjectFile),
+    /// It is in the main checkout, or above the job's linked worktree.
+    OutsideWorktree(ProjectFile),
+    /// The approvals cannot be read.
+    Undecided(FileError),
 }
 
 impl Facts {
@@ -54,13 +50,9 @@ impl Facts {
         let base = PathBase::of_process();
         let seeks_project =
             !arguments.no_project && !project::is_ignored()? && !Path::new(SANDBOX_MARK).exists();
-        let project = match &base.working {
-            Some(directory) if seeks_project => {
-                // Another user's file in `/tmp` must stop no job.
-                let ignore = |error: &_| print_notice(format!("ignoring {error}"));
-                locate(directory, settings).inspect_err(ignore).unwrap_or(None)
-            }
-            _ => None,
+        let (project, ignored) = match &base.working {
+            Some(directory) if seeks_project => locate(directory, settings),
+            _ => (None, None),
         };
 
         let program = project
@@ -77,6 +69,7 @@ impl Facts {
             temporary: std::env::var_os("TMPDIR"),
             seeks_project,
             project,
+            ignored,
             absence: fallback::absence(arguments, settings, &base)?,
             base,
         })
@@ -100,16 +93,40 @@ fn inherited_outputs() -> io::Result<Vec<PathBuf>> {
         .collect())
 }
 
-fn locate(directory: &Path, settings: &Settings) -> Result<Option<Found>, ConfigError> {
-    let (file, whereabouts) = if let Some(file) = ProjectFile::find(directory)? {
-        let approval = file.approval(settings).map_err(|error| error.to_string());
-        (file, Whereabouts::InProject(approval))
-    } else if let Some(file) = ProjectFile::outside_worktree(directory)? {
-        (file, Whereabouts::OutsideWorktree)
-    } else if let Some(file) = ProjectFile::removed(directory, settings)? {
-        (file, Whereabouts::Removed)
-    } else {
-        return Ok(None);
+fn locate(directory: &Path, settings: &Settings) -> (Option<Approved>, Option<Ignored>) {
+    let approvals = match Approvals::read(settings) {
+        Ok(approvals) => approvals,
+        Err(error) if matches!(ProjectFile::find(directory), Ok(Some(_))) => {
+            return (None, Some(Ignored::Undecided(error)));
+        }
+        Err(error) => {
+            print_notice(format!("ignoring {error}"));
+            Approvals::default()
+        }
     };
-    Ok(Some(Found { file, whereabouts }))
+
+    let project = approvals.find(directory);
+    if let Some(current) = project
+        .as_ref()
+        .filter(|it| matches!(it.state, FileState::Current))
+        && let Err(error) = approvals.remember(&current.file, settings)
+    {
+        // The configuration may be read-only, and this job has its options anyway.
+        tracing::debug!("cannot record the options of {}: {error}", current.file.name());
+    }
+
+    // Another user's file in `/tmp` must stop no job.
+    let ignore = |error: &_| print_notice(format!("ignoring {error}"));
+    let ignored = find_ignored(directory, project.as_ref()).inspect_err(ignore);
+    (project, ignored.unwrap_or(None))
+}
+
+fn find_ignored(directory: &Path, project: Option<&Approved>) -> Result<Option<Ignored>, ConfigError> {
+    Ok(
+        match ProjectFile::find_below(directory, project.map(|it| &*it.file.root))? {
+            Some(file) => Some(Ignored::Unapproved(file)),
+            None if project.is_some() => None,
+            None => ProjectFile::outside_worktree(directory)?.map(Ignored::OutsideWorktree),
+        },
+    )
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use afield_link::contain::DESCRIPTION_PATH;
 use afield_link::devices::Gpus;
 use afield_link::ports::Ports;
-use afield_text::shown_path;
+use afield_text::{printable, shown_path};
 use afield_view::CONFINED_VARIABLE;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use super::resources;
 use crate::cli::{Run, ViewOptions};
 use crate::config::{PathBase, Source, environment};
 use crate::failure::{Failure, about};
-use crate::project::{self, Approval, ProjectFile};
+use crate::project::{self, Approvals, Project, ProjectFile};
 
 #[derive(Serialize, Deserialize)]
 struct Description {
@@ -31,6 +31,12 @@ struct Description {
     directories: Vec<OsString>,
     /// Whether the job has asked for no node, so that home's build directories are the right ones.
     is_at_home: bool,
+    /// The project whose options the job has.
+    #[serde(default)]
+    project: Option<OsString>,
+    /// That project's [grants](Project::grants) when the job started.
+    #[serde(default)]
+    grants: BTreeSet<String>,
 }
 
 impl Description {
@@ -56,6 +62,8 @@ pub(super) fn describe(plan: &Plan, container: &Container, node: &str) -> Result
         options: demands(&view, &container.ports, saved, base)?,
         directories: directories.into_iter().map(|it| it.target).collect(),
         is_at_home: node == "embedded" && (on.value == "home" || on.source == Source::Default),
+        project: plan.project.clone().map(Into::into),
+        grants: plan.grants.clone(),
     };
     serde_json::to_vec(&description).map_err(Failure::internal)
 }
@@ -107,13 +115,22 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
     let Some(directory) = std::env::current_dir().ok().filter(|_| !arguments.no_project) else {
         return Ok(());
     };
-    let missing = MissingVolume::find(&job, &directory, &|name| std::env::var_os(name))?;
-    missing.map_or(Ok(()), |missing| {
-        Err(Failure::internal(format!(
-            "this command is part of a contained job that lacks {missing}: run it from home, or start the outer job in {}; \
-             to use home's directory instead, add --no-project",
-            shown_path(&missing.file.root)
-        )))
+    let Some(Mismatch { file, difference }) =
+        Mismatch::find(&job, &directory, &|name| std::env::var_os(name))?
+    else {
+        return Ok(());
+    };
+    let (name, root) = (file.name(), shown_path(&file.root));
+    Err(match difference {
+        Difference::UnknownOptions(failure) => failure,
+        Difference::MissingVolume(entry) => failure!(
+            "this command is part of a contained job that lacks the volume `{entry}` of {name}: run it from home, or start the \
+             outer job in {root}; to use home's directory instead, add --no-project"
+        ),
+        Difference::EndedGrant(grant) => failure!(
+            "this command is part of a contained job that still has {grant}, which {name} no longer gives it: run it from \
+             home, or start the outer job again; to accept that, add --no-project"
+        ),
     })
 }
 
@@ -127,26 +144,42 @@ pub fn shell_warning(description: &[u8], environment: &[Vec<u8>], directory: &Pa
         value.map(|value| OsStr::from_bytes(value).to_owned())
     };
     let found = serde_json::from_slice(description).map_err(Failure::internal);
-    let found = found.and_then(|job| MissingVolume::find(&job, directory, &variable));
+    let found = found.and_then(|job| Mismatch::find(&job, directory, &variable));
 
-    let missing = found
+    let Mismatch { file, difference } = found
         .inspect_err(|failure| tracing::debug!("{}: {failure}", directory.display()))
         .ok()??;
-    Some(format!(
-        "this shell's container lacks {missing}, so commands use home's directory instead; to work in that project, exit and run \
-         `afield shell` in {}",
-        shown_path(&missing.file.root)
-    ))
+    let (name, root) = (file.name(), shown_path(&file.root));
+    Some(match difference {
+        Difference::UnknownOptions(failure) => failure.to_string(),
+        Difference::MissingVolume(entry) => format!(
+            "this shell's container lacks the volume `{entry}` of {name}, so commands use home's directory instead; to work in \
+             that project, exit and run `afield shell` in {root}"
+        ),
+        Difference::EndedGrant(grant) => {
+            format!(
+                "this shell still has {grant}, which {name} no longer gives it; to end that, exit and run `afield shell` again"
+            )
+        }
+    })
 }
 
-/// A volume that a project's approved file names, and that a container lacks.
-struct MissingVolume {
+/// How a running job differs from one that would now start in a project.
+struct Mismatch {
     file: ProjectFile,
-    entry: PathBuf,
+    difference: Difference,
 }
 
-impl MissingVolume {
-    /// Returns the first one of the project that has `directory`.
+/// The entries of the file are printable.
+enum Difference {
+    MissingVolume(String),
+    EndedGrant(String),
+    /// No job could start there.
+    UnknownOptions(Failure),
+}
+
+impl Mismatch {
+    /// Returns the first one for the project that has `directory`.
     fn find(
         job: &Description,
         directory: &Path,
@@ -156,36 +189,51 @@ impl MissingVolume {
             return Ok(None);
         }
 
-        // A file that is unreadable or invalid gives no job any volumes.
-        let file = ProjectFile::find(directory).unwrap_or(None);
-        let Some((project, file)) = file.and_then(|file| Some((file.parse().ok()?, file))) else {
+        // `~` is this process's, which may not be the job's.
+        let has_same_home = environment("HOME") == std::env::var_os("HOME");
+        let approved = match Approvals::read_without_settings(environment) {
+            Ok(approvals) => approvals.find(directory),
+            // A confined job may be unable to read them. That matters only if the file asks for something else.
+            Err(error) => {
+                let file = ProjectFile::find(directory).unwrap_or(None);
+                let difference =
+                    file.and_then(|file| job.difference(&file, &file.parse().ok()?, has_same_home));
+                return difference.map_or(Ok(None), |_| Err(error.into()));
+            }
+        };
+        let Some(approved) = approved else {
             return Ok(None);
         };
 
-        // `~` is this process's, which may not be the job's.
-        let has_same_home = environment("HOME") == std::env::var_os("HOME");
-        let is_present = |path: &PathBuf| job.directories.iter().any(|it| path.starts_with(it));
-        let entries = project.volumes.into_iter().map(toml::Spanned::into_inner);
-        let base = PathBase::of_process();
-        let entry = entries
+        let difference = match approved.options() {
+            Ok((project, _)) => job.difference(&approved.file, &project, has_same_home),
+            Err(failure) => Some(Difference::UnknownOptions(failure)),
+        };
+        Ok(difference.map(|difference| Self {
+            file: approved.file,
+            difference,
+        }))
+    }
+}
+
+impl Description {
+    fn difference(&self, file: &ProjectFile, project: &Project, has_same_home: bool) -> Option<Difference> {
+        let is_present = |path: &PathBuf| self.directories.iter().any(|it| path.starts_with(it));
+        let (base, entries) = (PathBase::of_process(), project.volumes.iter());
+        let missing = entries
+            .map(toml::Spanned::get_ref)
             .filter(|entry| has_same_home || !entry.starts_with("~"))
             .find(|entry| {
                 file.locate(entry, false, &base)
                     .is_some_and(|path| !is_present(&path))
             });
-        Ok(match entry {
-            Some(entry) if file.approval_without_settings(environment)? == Approval::Valid => {
-                Some(Self { file, entry })
-            }
-            _ => None,
-        })
-    }
-}
+        if let Some(entry) = missing {
+            return Some(Difference::MissingVolume(shown_path(entry)));
+        }
 
-impl std::fmt::Display for MissingVolume {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let entry = shown_path(&self.entry);
-        write!(formatter, "the volume `{entry}` of {}", self.file.name())
+        let is_own = self.project.as_deref() == Some(file.root.as_os_str());
+        let ended = (&self.grants - &project.grants()).pop_first().filter(|_| is_own);
+        ended.map(|grant| Difference::EndedGrant(printable(&grant)))
     }
 }
 

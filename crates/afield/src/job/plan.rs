@@ -3,6 +3,7 @@
 //! Planning reads files, to resolve paths and names. It creates nothing, prints nothing, and contacts neither the agent nor a node.
 //! The environment and the working directory reach it only as [`Facts`].
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,6 +50,8 @@ pub struct Plan {
     pub own: Vec<PathBuf>,
     /// The entries of the project's key `own`, as they are written.
     pub own_entries: Vec<String>,
+    /// The project's [grants](crate::project::Project::grants).
+    pub grants: BTreeSet<String>,
     pub stay: bool,
     pub jobs: Option<Jobs>,
     pub retries: u32,
@@ -88,10 +91,11 @@ pub fn plan(
     let mut layers = arguments.view.clone();
     layers.private_tmp |= added.private_tmp;
     layers.resources.node_volume.extend_from_slice(&added.volumes);
-    let container = Container::of(&arguments.contain, added.container.clone())?.map(|container| Container {
-        is_apart: arguments.view.private_tmp || settings.layers.private_tmp,
-        ..container
-    });
+    let container =
+        Container::of(&arguments.contain, added.container.clone())?.map(|container| Container {
+            is_apart: arguments.view.private_tmp || settings.layers.private_tmp,
+            ..container
+        });
 
     let (queue, retries) = (arguments.priority_in_queue(), arguments.retry.unwrap_or(0));
     let has_checkpoints = arguments.periodic.checkpoint_every.is_some();
@@ -138,6 +142,7 @@ pub fn plan(
             own_directories(&arguments.own, &settings, &added, &facts.base)?
         },
         own_entries: added.own_entries,
+        grants: added.grants,
         stay: arguments.stay || container.is_some() || !settings.scheduling.compute_at_home.value,
         jobs: arguments.jobs,
         retries,
@@ -156,7 +161,7 @@ pub fn plan(
         keeps_tmpdir: container.as_ref().is_some_and(|it| !it.is_apart)
             && temporary::is_kept(facts, added.root.as_deref(), &view),
         project: added.root,
-        may_get_project: facts.seeks_project && facts.project.is_none(),
+        may_get_project: facts.seeks_project && facts.project.is_none() && facts.ignored.is_none(),
         project_volumes: added.volumes,
         copies: added.copies,
         settings,

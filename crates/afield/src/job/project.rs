@@ -6,6 +6,7 @@
 //! | with | left out |
 //! |---|---|
 //! | `--spread`, `--retry`, `--checkpoint-every`, `--encrypt`, `--scratch`, `--audit` | the whole file |
+//! | no node | the whole file |
 //! | `--fallback`, if the node is down or home has a build behind a volume | the whole file |
 //! | a node that afield chooses, as for `--on any` | the volumes |
 //! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
@@ -24,17 +25,17 @@ use afield_confine::paths::enters;
 use afield_link::copies::Selection;
 use afield_link::ports::PortPair;
 use afield_proto::print_notice;
-use afield_text::shell_word;
+use afield_text::{printable, shell_word};
 use afield_view::notice_history::NoticeHistory;
 
 use super::contain::Container;
-use super::facts::{Facts, Found, Whereabouts};
+use super::facts::{Facts, Ignored};
 use super::{resources, view};
 use crate::cli::Run;
 use crate::config::ports::Publish;
 use crate::config::{Settings, Source};
 use crate::failure::Failure;
-use crate::project::{Approval, Contain, Project, ProjectFile, copy_patterns, path_of, tracked};
+use crate::project::{Approved, Contain, FileState, Project, ProjectFile, copy_patterns, path_of, tracked};
 
 /// The options that a project's file adds to a job. Paths are absolute.
 #[derive(Default)]
@@ -47,6 +48,7 @@ pub struct Additions {
     pub own: Vec<PathBuf>,
     /// As they are written.
     pub own_entries: Vec<String>,
+    pub grants: BTreeSet<String>,
     pub container: Option<Container>,
 }
 
@@ -61,7 +63,7 @@ pub struct Notices {
 
 impl Notices {
     /// Prints the warnings, and the new notes about `project`, if that is given. A shell, which may last all day, gets all notes.
-    pub fn print(self, project: Option<&Found>, settings: &Settings, is_shell: bool) {
+    pub fn print(self, project: Option<&Approved>, settings: &Settings, is_shell: bool) {
         self.warnings.iter().for_each(print_notice);
         if let Some(name) = project.map(|found| found.file.name()) {
             let news = NoticeHistory::new(&settings.state).news(&name, self.notes.clone());
@@ -81,39 +83,68 @@ pub fn additions(
 ) -> Result<Additions, Failure> {
     let may_leave =
         run.priority_in_queue().is_some() || settings.spread.value || !run.view.devices.request().is_empty();
-    let is_at_home = settings.on.value == "home" || settings.on.source == Source::Default && !may_leave;
-    let Some(Found { file, whereabouts }) = facts.project.as_ref().filter(|_| !is_at_home) else {
+    if settings.on.value == "home" || settings.on.source == Source::Default && !may_leave {
+        if let Some(Approved { file, .. }) = &facts.project
+            && settings.on.source == Source::Default
+        {
+            notices.warnings.push(format!(
+                "{}: ignored, because the job has no node, so it sees this machine's directories instead of the volumes; \
+                 name a node with `--on NODE`, or this machine with `--on home`",
+                file.name()
+            ));
+        }
+        return Ok(Additions::default());
+    }
+
+    // Even a quiet job says why it may see other files than the user expects.
+    if let Some(ignored) = &facts.ignored {
+        let (file, why) = match ignored {
+            Ignored::Undecided(error) => return Err(Failure::internal(error)),
+            Ignored::Unapproved(file) => (file, "ignored until you approve it with `afield init`"),
+            Ignored::OutsideWorktree(file) => (
+                file,
+                "ignored, because this worktree needs its own copy of the file: run `afield init` here",
+            ),
+        };
+        notices.warnings.push(format!("{}: {why}", file.name()));
+    }
+
+    let Some(approved) = &facts.project else {
         return Ok(Additions::default());
     };
-
-    let why_ignored = match whereabouts {
-        Whereabouts::InProject(Ok(Approval::Valid)) => {
-            let notes = &mut notices.notes;
-            return Merger {
-                run,
-                settings,
-                facts,
-                file,
-                notes,
-            }
-            .merge(falls_back);
-        }
-        Whereabouts::InProject(Err(why)) => return Err(Failure::internal(why)),
-        Whereabouts::InProject(Ok(Approval::Missing)) => "ignored until you approve it with `afield init`",
-        Whereabouts::InProject(Ok(Approval::Outdated)) => {
-            "has changed, and is ignored until you approve it with `afield init`"
-        }
-        Whereabouts::OutsideWorktree => {
-            "ignored, because this worktree needs its own copy of the file: run `afield init` here"
-        }
-        Whereabouts::Removed => {
-            "is missing, so the job runs without the project's container and volumes; restore the file, \
-             or end this warning with `afield init --revoke`"
-        }
+    let mut merger = Merger {
+        run,
+        settings,
+        facts,
+        file: &approved.file,
+        notes: &mut notices.notes,
     };
-    // Even a quiet job says why it may see other files than the user expects.
-    notices.warnings.push(format!("{}: {why_ignored}", file.name()));
-    Ok(Additions::default())
+    let Some((project, ended)) = merger.options(approved, falls_back)? else {
+        return Ok(Additions::default());
+    };
+    notices.warnings.extend(divergence(approved, &ended));
+    merger.merge(&project)
+}
+
+/// Says that the job's options are not those in the file. It lacks the grants that have `ended`.
+fn divergence(approved: &Approved, ended: &BTreeSet<String>) -> Option<String> {
+    let until = match approved.state {
+        FileState::Current => return None,
+        FileState::Changed(_) | FileState::Invalid(_) => "approve it with `afield init`",
+        FileState::Missing => "run `afield init --revoke`",
+    };
+    let exceptions = match ended.is_empty() {
+        true => String::new(),
+        false => format!(
+            ", but without {}; running jobs keep theirs until `afield stop`",
+            printable(&Vec::from_iter(ended.iter().map(String::as_str)).join(", "))
+        ),
+    };
+    Some(format!(
+        "{} {}, so the last approved options apply until you {until}{exceptions}",
+        approved.file.name(),
+        approved.state
+    ))
 }
 
 struct Merger<'a> {
@@ -125,20 +156,29 @@ struct Merger<'a> {
 }
 
 impl Merger<'_> {
-    fn merge(&mut self, falls_back: bool) -> Result<Additions, Failure> {
+    /// Returns the [options](Approved::options), unless the job does without all of them.
+    fn options(
+        &mut self,
+        approved: &Approved,
+        falls_back: bool,
+    ) -> Result<Option<(Project, BTreeSet<String>)>, Failure> {
         if let Some(option) = self.conflict() {
             self.note(format!(
                 "ignored because of {option}; such a job runs without the project's container and volumes"
             ));
-            return Ok(Additions::default());
+            return Ok(None);
         }
-        let project = self.file.parse()?;
-        self.notes.extend(project.warnings());
-        if self.yields_to_fallback(&project) || falls_back {
-            return Ok(Additions::default());
+        if falls_back && !approved.are_options_known {
+            return Ok(None);
         }
 
-        let (volumes, copies) = self.volumes(&project)?;
+        let (project, ended) = approved.options()?;
+        self.notes.extend(project.warnings());
+        Ok((!self.yields_to_fallback(&project) && !falls_back).then_some((project, ended)))
+    }
+
+    fn merge(&mut self, project: &Project) -> Result<Additions, Failure> {
+        let (volumes, copies) = self.volumes(project)?;
         Ok(Additions {
             root: Some(self.file.root.clone()),
             private_tmp: project.private_tmp,
@@ -150,7 +190,8 @@ impl Merger<'_> {
                 .filter_map(|entry| self.locate(entry.get_ref(), true))
                 .collect(),
             own_entries: Vec::from_iter(project.own.iter().map(|it| it.get_ref().display().to_string())),
-            container: self.container(&project)?,
+            grants: project.grants(),
+            container: self.container(project)?,
         })
     }
 

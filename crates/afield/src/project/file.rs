@@ -1,7 +1,8 @@
 //! A project's `afield.toml`.
 //!
-//! The file may come from anyone, so a job parses only the very bytes whose hash the user has [approved](super::approvals).
+//! The file may come from anyone, so a job gets only the options that the user has [approved](super::approvals).
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
@@ -61,6 +62,49 @@ impl<'de> Deserialize<'de> for Contain {
 impl Project {
     pub fn published(&self) -> &[Publish] {
         self.publish.as_ref().map_or(&[], |list| &list.get_ref().0)
+    }
+
+    /// Returns whether the files differ only in their comments, their layout, and the order of entries where that means nothing.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let volumes = |project: &Self| BTreeSet::from_iter(project.volumes.iter().cloned());
+        let Self {
+            contain,
+            private_tmp,
+            copy,
+            volumes: _,
+            own: _,
+            publish: _,
+            home_ports: _,
+        } = self;
+        (*contain, *private_tmp, copy) == (other.contain, other.private_tmp, &other.copy)
+            && volumes(self) == volumes(other)
+            && self.grants() == other.grants()
+    }
+
+    /// Names the entries that end as soon as the user deletes them, because they open a port or give up some exactness.
+    pub fn grants(&self) -> BTreeSet<String> {
+        let own = self.own.iter().map(|entry| {
+            let path = PathBuf::from_iter(entry.get_ref().components());
+            format!("`{}` in `own`", path.display())
+        });
+        let published = self
+            .published()
+            .iter()
+            .map(|entry| format!("`{entry}` in `publish`"));
+        let at_home = self
+            .home_ports
+            .iter()
+            .map(|port| format!("`{}` in `home_ports`", port.get_ref().0));
+        own.chain(published).chain(at_home).collect()
+    }
+
+    /// Removes the [grants](Self::grants) that `other` lacks.
+    pub fn retain_grants_of(&mut self, other: &Self) {
+        self.own.retain(|entry| other.own.contains(entry));
+        self.home_ports.retain(|port| other.home_ports.contains(port));
+        if let Some(list) = &mut self.publish {
+            list.get_mut().0.retain(|entry| other.published().contains(entry));
+        }
     }
 
     fn validate(self) -> Result<Self, Invalid> {
@@ -145,20 +189,21 @@ pub fn path_of(root: &Path, entry: &Path, base: &PathBase) -> PathBuf {
     }
 }
 
-fn has_file(directory: &Path) -> bool {
+pub(super) fn has_file(directory: &Path) -> bool {
     directory.join(NAME).is_file()
+}
+
+/// Returns the places of the projects that may contain `directory`, the nearest first. They end at the top of a linked worktree, since
+/// the paths of a file above that would not be the worktree's.
+pub(super) fn directories_above(directory: &Path) -> impl Iterator<Item = &Path> {
+    let is_worktree = |above: &Path| Checkout::at(above).is_some_and(|it| it.is_linked());
+    std::iter::successors(Some(directory), move |below| {
+        below.parent().filter(|_| !is_worktree(below))
+    })
 }
 
 pub fn is_ignored() -> Result<bool, ConfigError> {
     Ok(environment::boolean(&|name| std::env::var_os(name), IGNORE_VARIABLE)? == Some(true))
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Approval {
-    Missing,
-    /// The user has approved other contents.
-    Outdated,
-    Valid,
 }
 
 /// The contents of one project's file.
@@ -169,14 +214,15 @@ pub struct ProjectFile {
 }
 
 impl ProjectFile {
-    /// Reads the nearest file in or above `directory`. The search ends at the top of a linked worktree, since the paths of a
-    /// file above that would not be the worktree's.
+    /// Reads the nearest file in or [above](directories_above) `directory`.
     pub fn find(directory: &Path) -> Result<Option<Self>, ConfigError> {
-        let is_worktree = |above: &Path| Checkout::at(above).is_some_and(|it| it.is_linked());
-        let last = directory
-            .ancestors()
-            .find(|above| has_file(above) || is_worktree(above));
-        last.filter(|root| has_file(root)).map(Self::read).transpose()
+        Self::find_below(directory, None)
+    }
+
+    /// Like [`find`](Self::find), but the search ends before `limit`.
+    pub fn find_below(directory: &Path, limit: Option<&Path>) -> Result<Option<Self>, ConfigError> {
+        let mut places = directories_above(directory).take_while(|above| Some(*above) != limit);
+        places.find(|above| has_file(above)).map(Self::read).transpose()
     }
 
     /// For a `directory` that has no file, reads the one that it would have in the main checkout. Also returns the directory in

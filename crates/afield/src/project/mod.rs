@@ -1,6 +1,6 @@
 //! A project's `afield.toml`: its format, its approval, and what `afield init` proposes for it.
 
-mod approvals;
+pub mod approvals;
 pub mod copy_patterns;
 mod file;
 pub mod git;
@@ -9,4 +9,5 @@ pub mod proposal;
 pub mod tracked;
 
 pub use afield_git::Checkout;
-pub use file::{Approval, Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored, path_of};
+pub use approvals::{Approvals, Approved, FileState};
+pub use file::{Contain, IGNORE_VARIABLE, NAME, Project, ProjectFile, is_ignored, path_of};

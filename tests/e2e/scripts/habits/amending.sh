@@ -20,7 +20,7 @@ afield init >../said
 not grep 'also proposes' ../said
 
 # Agreeing to the additions does not approve the rest.
-{ cat ../before; echo '# changed'; } >afield.toml
+{ cat ../before; echo 'private_tmp = true'; } >afield.toml
 answering no yes
 grep -F '".", # the whole checkout' afield.toml
-ignored 'has changed'
+outdated

@@ -10,13 +10,14 @@ for name in main one two three; do (cd ../$name/src; test ! -e ../build/out; tes
 # Neither a clone nor a directory that claims to be a worktree has the approval, nor another place in a worktree.
 git clone -q . ../clone; cp -a ../one ../unpacked; mkdir ../linked; cp afield.toml ../linked; ln -s $PWD/.git ../linked
 cp afield.toml ../one/src
-for name in clone unpacked linked one/src; do (cd ../$name; ignored 'until you approve'); done
+for name in clone unpacked linked; do (cd ../$name; ignored 'until you approve'); done
+(cd ../one/src; says 'src/afield.toml: ignored until you approve' job true)
 
-# Other bytes need their own approval, which leaves the worktrees on older commits as they are.
-echo '# new' | tee -a afield.toml >>../two/afield.toml
-(cd ../two; ignored 'has changed')
+# Other options need their own approval, which leaves the worktrees on older commits as they are.
+echo 'own = ["."]' | tee -a afield.toml >>../two/afield.toml
+(cd ../two; outdated)
 afield init --approve
-for name in main one two; do (cd ../$name; applies); done
+for name in main one two; do (cd ../$name; applies 2>../stderr; not grep afield.toml ../stderr); done
 
 (cd ../three; says 'nor does that of any other worktree' afield init --revoke)
 for name in main one two three; do (cd ../$name; ignored 'until you approve'); done

@@ -4,9 +4,9 @@ afield init --approve
 
 # 0.6.0 stores only the hash and the path. Here it has revoked all but a worktree that was removed.
 list=${config%/*}/approved_projects
-sed -Ei 's/ [^/]+ / /' "$list"
-for name in main kept side; do (cd ../$name; applies); done
-git worktree remove -f ../side; sed -i '/\/side\/afield.toml$/!d' "$list"
+downgrade() { sed -Ei '/^options /d; s/ [^/]+ / /' "$list"; }
+for name in main kept side; do downgrade; (cd ../$name; applies); done
+git worktree remove -f ../side; downgrade; sed -i '/\/side\/afield.toml$/!d' "$list"
 
 clock_has_advanced() { touch ../now; test ../now -nt "$list"; }
 await clock_has_advanced

@@ -6,4 +6,5 @@ git init -q main; cd main; mkdir src; touch src/file; git add src; git commit -q
 printf '%s\n' 'contain = true' 'volumes = ["build"]' >afield.toml; afield init --approve
 job() { afield run --on big "$@"; }
 applies() { test "$(job "$@" sh -c 'echo $AFIELD_NODE')" = big; }
+outdated() { says 'last approved options apply' job sh -c 'test "$AFIELD_NODE" = big'; }
 ignored() { says "$1" job "${@:2}" sh -c 'test -z "$AFIELD_NODE"'; }

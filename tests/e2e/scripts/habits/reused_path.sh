@@ -12,7 +12,7 @@ applies
 
 # A directory keeps its approval when it becomes a repository, but does not pass it to its successor.
 mkdir ../plain ../next; cp afield.toml ../plain; cp afield.toml ../next
-(cd ../plain; afield init --approve; git init -q; applies)
+(cd ../plain; afield init --approve; git init -q; applies; sed -i '$a# new' afield.toml; applies)
 rm -rf ../plain; mv ../next ../plain
 unapproved plain
 (cd ../plain; afield init --approve; rm -r ./*; git clone -q ../main .)

@@ -6,6 +6,7 @@ for name in other nested later; do cp afield.toml "../$name"; done
 for name in other nested; do env -C "../$name" afield init --approve; done
 ln -s other/below ../link
 
+echo 'own = ["src"]' >>afield.toml; afield init --approve
 job true; mkfifo keys "$top/go"; exec 7<>keys
 script -qfec "env SHELL=$(command -v bash) afield shell big" /dev/null <keys >screen & terminal=$!
 # A stall can add notices about the link.
@@ -37,5 +38,9 @@ await has_warnings 3
 enter "cd $top/main" 3
 printf '%s\n' 'contain = true' 'volumes = ["build", "more"]' >afield.toml; afield init --approve
 await has_warnings 4
+
+# So does an entry that the shell has and the file has lost.
+printf '%s\n' 'contain = true' 'volumes = ["build"]' >afield.toml; afield init --approve
+await grep -a 'this shell still has .src. in .own.' screen
 echo 'exit 0' >&7; wait $terminal
 has_warnings 4

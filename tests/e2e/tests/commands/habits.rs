@@ -59,12 +59,18 @@ fn misplaced_patterns_get_warnings() {
 }
 
 #[test]
-fn a_job_warns_if_a_checkout_has_removed_the_file() {
+fn the_last_approved_options_outlast_the_file() {
     in_project(script!("habits/removed.sh"));
 }
 
 #[test]
-fn a_worktree_needs_its_own_file() {
+fn a_deleted_port_or_entry_of_own_ends_without_an_approval() {
+    require(&["python3"]);
+    in_project(script!("habits/ended_grants.sh"));
+}
+
+#[test]
+fn a_worktree_without_the_file_is_offered_a_copy() {
     in_project(script!("habits/untracked.sh"));
 }
 

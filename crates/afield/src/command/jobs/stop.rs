@@ -24,7 +24,7 @@ use crate::config::Settings;
 use crate::failure::{EXIT_INTERNAL, Failure, about};
 use crate::job::nested;
 use crate::output::output;
-use crate::project::{NAME, ProjectFile};
+use crate::project::{Approvals, NAME};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -48,7 +48,7 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
     let (jobs, project) = match pid {
         Some(pid) => (beside(pid, &all, settings)?, None),
         None => {
-            let project = current_project()?;
+            let project = current_project(settings)?;
             (of_project(&project, &all), Some(project))
         }
     };
@@ -119,9 +119,9 @@ fn beside(pid: Pid, all: &[Process], settings: &Settings) -> Result<BTreeSet<Pid
         .collect())
 }
 
-fn current_project() -> Result<ProjectRoot, Failure> {
+fn current_project(settings: &Settings) -> Result<ProjectRoot, Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
-    let file = ProjectFile::find(&directory)?.ok_or_else(|| {
+    let file = Approvals::read(settings)?.nearest(&directory)?.ok_or_else(|| {
         Failure::internal(format!(
             "there is no {NAME} in or above {}: run this in a project, or name a contained job by its pid from `afield ps`",
             directory.display()

@@ -12,17 +12,16 @@ use crate::config::{PathBase, Settings};
 use crate::failure::{Failure, about};
 use crate::output::output;
 use crate::project::proposal::{self, Amendment};
-use crate::project::{Approval, NAME, Project, ProjectFile, path_of};
+use crate::project::{Approvals, NAME, Project, ProjectFile, approvals, path_of};
 
 pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
     let directory = std::env::current_dir().map_err(about("working directory"))?;
+    if choice.revoke {
+        return revoke(&directory, settings);
+    }
+
     let file = match ProjectFile::find(&directory)? {
         Some(file) => file,
-        None if choice.revoke => ProjectFile::removed(&directory, settings)?.ok_or_else(|| {
-            failure!(
-                "this directory has no {NAME} that applies: run this in the project, or in its main checkout"
-            )
-        })?,
         None => match offer_copy(&directory, choice)? {
             Some(copy) => write(copy)?,
             None => {
@@ -33,29 +32,20 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
         },
     };
     let name = file.name();
-    if choice.revoke {
-        file.set_approved(false, settings)?;
-        let others = match file.roots().len() {
-            1 => "",
-            _ => ", nor does that of any other worktree of the repository",
-        };
-        return output(&format!("{name} no longer applies{others}\n"));
-    }
-
     let project = file.parse()?;
     show(&file, &project)?;
     for warning in project.warnings() {
         afield_proto::print_notice(format!("{name}: {warning}"));
     }
 
-    let is_approved = file.approval(settings)? == Approval::Valid
+    let is_approved = Approvals::read(settings)?.cover(&file)
         || choice.approve
         || asks(&format!("Apply {name} to your jobs in this project?"))? == Some(true);
     if is_approved {
-        file.set_approved(true, settings)?;
+        Approvals::change(settings, |list| list.approve(&file))?;
     }
     if let Some(amended) = offer_amendment(&file, &project, choice)?.filter(|_| is_approved) {
-        amended.set_approved(true, settings)?;
+        Approvals::change(settings, |list| list.approve(&amended))?;
     }
 
     if is_approved {
@@ -63,10 +53,33 @@ pub fn init(choice: &Init, settings: &Settings) -> Result<(), Failure> {
             "{name} is approved; `afield run --no-project` ignores it\n"
         ))
     } else {
+        let meanwhile = match Approvals::read(settings)?.find(&file.root) {
+            None => "ignore it",
+            Some(last) if last.are_options_known => "keep the last approved options",
+            Some(_) => "fail",
+        };
         output(&format!(
-            "{name} does not apply yet, so your jobs ignore it. Edit it if you like; `afield init --approve` turns it on.\n"
+            "{name} does not apply yet, so your jobs {meanwhile}. Edit it if you like; `afield init --approve` turns it on.\n"
         ))
     }
+}
+
+fn revoke(directory: &Path, settings: &Settings) -> Result<(), Failure> {
+    let file = Approvals::read(settings)?.nearest(directory)?.ok_or_else(|| {
+        failure!(
+            "this directory has no {NAME} that applies: run this in the project, or in its main checkout"
+        )
+    })?;
+    Approvals::change(settings, |list| {
+        list.revoke(&file);
+        Ok(())
+    })?;
+
+    let others = match approvals::roots(&file.root).count() {
+        1 => "",
+        _ => ", nor does that of any other worktree of the repository",
+    };
+    output(&format!("{} no longer applies{others}\n", file.name()))
 }
 
 fn show_indented(text: &str) -> Result<(), Failure> {

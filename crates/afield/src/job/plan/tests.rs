@@ -2,15 +2,24 @@ use clap::Parser;
 
 use super::*;
 use crate::cli::{Cli, Command};
-use crate::job::facts::{Found, Whereabouts};
+use crate::job::facts::Ignored;
 use crate::project::git::GitVariables;
-use crate::project::{Approval, ProjectFile};
+use crate::project::{Approved, FileState, ProjectFile};
 
 const NODES: &str = "[node.big]\naddress = 'ssh://big'\n[node.small]\naddress = 'ssh://small'\n";
 const FILE: &str = "contain = 'project'\nvolumes = ['target']\nown = ['lib']\nhome_ports = [5432]";
+const FACTS: [&str; 7] = [
+    "unapproved",
+    "changed",
+    "missing",
+    "unrecorded",
+    "down",
+    "built",
+    "logged",
+];
 
 /// Plans `afield run WORDS true` in a project, and returns the notices and the plan or error as text. `@` is the project's
-/// directory. The words `NAME=VALUE`, `unapproved`, `down`, `built` and `logged` stand for the environment and the facts.
+/// directory. The words `NAME=VALUE`, `unapproved`, `down` and the other `FACTS` stand for the environment and the facts.
 fn outline(words: &str) -> String {
     let temporary = tempfile::tempdir().unwrap();
     let root = temporary.path().canonicalize().unwrap();
@@ -18,8 +27,7 @@ fn outline(words: &str) -> String {
     std::fs::write(&config, NODES).unwrap();
 
     let words = words.replace('@', root.to_str().unwrap());
-    let is_fact =
-        |word: &&str| word.starts_with("AFIELD_") || ["unapproved", "down", "built", "logged"].contains(word);
+    let is_fact = |word: &&str| word.starts_with("AFIELD_") || FACTS.contains(word);
     let (facts, words): (Vec<_>, Vec<_>) = words.split_whitespace().partition(is_fact);
     let Command::Run(run) = Cli::parse_from([&["afield", "run"], &words[..], &["true"]].concat()).command
     else {
@@ -33,10 +41,17 @@ fn outline(words: &str) -> String {
             .find_map(|it| it.strip_prefix(name)?.strip_prefix('=').map(Into::into)),
     };
     let settings = Settings::resolve(&options(&run, Options::default()), &environment).unwrap();
-    let approval = if facts.contains(&"unapproved") {
-        Approval::Missing
+    let file = |text: &str| ProjectFile {
+        root: root.clone(),
+        bytes: text.into(),
+    };
+    let is_approved = !facts.contains(&"unapproved");
+    let state = if facts.contains(&"changed") {
+        FileState::Changed(file("own = ['lib/', 'src']").parse().unwrap().into())
+    } else if facts.contains(&"missing") {
+        FileState::Missing
     } else {
-        Approval::Valid
+        FileState::Current
     };
     let facts = Facts {
         seeks_project: true,
@@ -48,13 +63,12 @@ fn outline(words: &str) -> String {
         program: facts.contains(&"built").then(|| root.join("target/app")),
         outputs: Vec::from_iter(facts.contains(&"logged").then(|| root.join("log"))),
         temporary: None,
-        project: (!run.no_project).then(|| Found {
-            file: ProjectFile {
-                root: root.clone(),
-                bytes: FILE.into(),
-            },
-            whereabouts: Whereabouts::InProject(Ok(approval)),
+        project: (is_approved && !run.no_project).then(|| Approved {
+            file: file(FILE),
+            are_options_known: !facts.contains(&"unrecorded"),
+            state,
         }),
+        ignored: (!is_approved).then(|| Ignored::Unapproved(file(FILE))),
         absence: facts.contains(&"down").then(|| "it is down".to_owned()),
     };
 
@@ -94,7 +108,8 @@ fn describe(plan: &Plan) -> String {
 #[rustfmt::skip]
 fn arguments_settings_and_the_project_make_one_plan() {
     for (words, expected) in [
-        ("", "on embedded"),
+        ("", "@/afield.toml: ignored, because the job has no node… | on embedded"),
+        ("unapproved", "on embedded"),
         ("--on home", "on home"),
         ("--on big", "on big, shared, port 5432, volume @/target, own @/lib"),
         ("AFIELD_ON=small", "on small, shared, port 5432, volume @/target, own @/lib"),
@@ -102,6 +117,11 @@ fn arguments_settings_and_the_project_make_one_plan() {
         ("AFIELD_OWN=@/out --on big", "on big, …, own @/out, own @/lib"),
         ("--on big --home-port 5432:1", "on big, shared, port 5432:1, volume…"),
         ("--on big unapproved", "@/afield.toml: ignored until you approve it… | on big"),
+        ("--on big changed", "@/afield.toml has changed, … without `5432` in `home_ports`; … | on big, shared, volume @/target, own @/lib"),
+        ("--on big missing", "@/afield.toml is missing, …--revoke` | on big, shared, port 5432, volume @/target, own @/lib"),
+        ("--on big changed unrecorded", "@/afield.toml has changed, and an earlier release …: run `afield init`…"),
+        ("--on big changed unrecorded --retry 1", "ignored because of --retry; … | on big"),
+        ("--on big changed unrecorded --fallback down", "it is down | on home"),
         ("--on big --retry 1", "ignored because of --retry; … | on big"),
         ("AFIELD_SPREAD=1", "ignored because of --spread; … | on embedded"),
         ("--on big --read-only @", "volume `target` is left out, … | on big, shared, port 5432, own @/lib"),
@@ -124,13 +144,13 @@ fn arguments_settings_and_the_project_make_one_plan() {
         ("--on big --no-project --own config.toml --node-volume out --node-volume ~/data", "on big, volume out, volume ~/data, own @/config.toml"),
         ("--on any --no-project --node-volume out", "…@/out…: each node has its own files, so name one node with `--on`"),
         ("--on any --no-project --node-volume ~/data", "…@/home/data…: each node has its own files, so name one node with `--on`"),
-        ("--hide config.toml", "on embedded"),
+        ("--no-project --hide config.toml", "on embedded"),
         ("--hide .", "the working directory @ is hidden…"),
         ("--on big built", "@/target/app is hidden by a volume of @/afield.toml…"),
         ("--encrypt . logged", "@/log would be plaintext in an encrypted directory…"),
         ("--jobs 4", "--jobs sets the CPU count of a spread job…"),
-        ("--audit @/log --scratch=@", "on embedded"),
-        ("--checkpoint-every 1m --private-tmp", CONFINED_CHECKPOINT),
+        ("--no-project --audit @/log --scratch=@", "on embedded"),
+        ("--no-project --checkpoint-every 1m --private-tmp", CONFINED_CHECKPOINT),
     ] {
         let text = outline(words);
         let rest = expected.split('…').try_fold(&*text, |rest, part| Some(rest.split_once(part)?.1));

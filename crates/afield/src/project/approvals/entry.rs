@@ -1,12 +1,15 @@
-//! The lines `HASH OWNER PATH` of the list of approvals, as `docs/internals/formats.md` describes them.
+//! The lines `HASH OWNER PATH` and `options HASH TEXT` of the list of approvals, as `docs/internals/formats.md` describes them.
 
 use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
+use super::Approvals;
 use super::owner::{Identity, Owner};
 use crate::project::NAME;
+
+const OPTIONS: &str = "options ";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
@@ -36,16 +39,40 @@ impl fmt::Display for Entry {
     }
 }
 
-/// Returns the entries in `text`, and its other lines, which may be a later release's. A line without an owner gets `unnamed`.
-pub fn parse(text: &str, unnamed: Owner) -> (Vec<Entry>, Vec<String>) {
-    let (mut entries, mut unknown) = (Vec::new(), Vec::new());
-    for line in text.lines() {
-        match parse_line(line, unnamed) {
-            Some(entry) => entries.push(entry),
-            None => unknown.push(line.to_owned()),
+impl fmt::Display for Approvals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for entry in &self.entries {
+            writeln!(f, "{entry}")?;
         }
+        for (hash, text) in &self.options {
+            writeln!(f, "{OPTIONS}{hash} {}", text.as_bytes().escape_ascii())?;
+        }
+        self.unknown.iter().try_for_each(|line| writeln!(f, "{line}"))
     }
-    (entries, unknown)
+}
+
+impl Approvals {
+    /// A line without an owner gets `unnamed`.
+    pub(super) fn parse(text: &str, unnamed: Owner) -> Self {
+        let mut list = Self::default();
+        for line in text.lines() {
+            if let Some((hash, options)) = parse_options(line) {
+                list.options.insert(hash, options);
+            } else if let Some(entry) = parse_line(line, unnamed) {
+                list.entries.push(entry);
+            } else {
+                list.unknown.push(line.to_owned());
+            }
+        }
+        list
+    }
+}
+
+fn parse_options(line: &str) -> Option<(String, String)> {
+    let (hash, text) = line.strip_prefix(OPTIONS)?.split_once(' ')?;
+    let text = String::from_utf8(unescape(text.as_bytes())?).ok()?;
+    let is_hash = hash.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_hash.then(|| (hash.to_owned(), text))
 }
 
 fn parse_line(line: &str, unnamed: Owner) -> Option<Entry> {
@@ -125,21 +152,31 @@ mod tests {
                 owner: *random.pick(&owners),
                 root: root.into(),
             };
-            let parsed = parse(&entry.to_string(), Owner::BornBy(0));
-            assert_eq!(parsed, (vec![entry], Vec::new()), "seed {seed}");
+            let list = Approvals {
+                options: [("ab".to_owned(), entry.root.to_string_lossy().into())].into(),
+                entries: vec![entry],
+                unknown: Vec::new(),
+            };
+            assert_eq!(
+                Approvals::parse(&list.to_string(), Owner::BornBy(0)),
+                list,
+                "seed {seed}"
+            );
         }
     }
 
     #[test]
     fn rewriting_changes_no_meaning() {
-        let text = b"ab /a\\xff/afield.toml\ncd repository:1:2:0 /b c/afield.toml\nef later:1 /afield.toml\n";
+        let text = b"ab /a\\xff/afield.toml\ncd repository:1:2:0 /b c/afield.toml\nef later:1 /afield.toml\n\
+                     options cd own = [\\\".\\\"]\\n\n";
         afield_fuzz::run(&[text.to_vec()], |_, bytes| {
             let text = String::from_utf8_lossy(bytes);
-            let (entries, unknown) = parse(&text, Owner::BornBy(1));
-            assert_eq!(entries.len() + unknown.len(), text.lines().count());
+            let list = Approvals::parse(&text, Owner::BornBy(1));
+            let others = text.lines().filter(|line| parse_options(line).is_none());
+            assert_eq!(list.entries.len() + list.unknown.len(), others.count());
 
-            let written = String::from_iter(entries.iter().map(|entry| format!("{entry}\n")));
-            assert_eq!(parse(&written, Owner::BornBy(2)).0, entries);
+            let again = Approvals::parse(&list.to_string(), Owner::BornBy(2));
+            assert_eq!((again.entries, again.options), (list.entries, list.options));
         });
     }
 }

@@ -1,171 +1,183 @@
 //! The user's approvals of `afield.toml` files.
 //!
-//! An approval is for certain bytes at a path, as long as that path has the same [`owner`]. It also covers the same bytes at the
-//! same place in the other [checkouts](Checkout) of a repository. The [entries](entry) are beside the configuration, where no
+//! An approval is for certain options at a path, as long as that path has the same [`owner`]. It also covers the same options at the
+//! same place in the other [checkouts](Checkout) of a repository. The [list](entry) is beside the configuration, where no
 //! confined job can write. A worktree counts only if the user owns it and the repository lists it, so a copied one does not, and a
 //! moved one needs `git worktree repair`.
+//!
+//! The list has the options themselves, which stay [in force](in_force) when the file changes or disappears.
 
 mod entry;
+mod in_force;
 mod owner;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use afield_link::secure::files::{self, FileError, OthersAccess};
 use afield_linux::xdg::Base;
 
-use super::Checkout;
-use super::{Approval, ProjectFile};
+use super::{Checkout, ProjectFile};
 use crate::config::Settings;
 use entry::Entry;
+pub use in_force::{Approved, FileState};
 use owner::{Owner, Owners};
 
 const APPROVALS: &str = "approved_projects";
 
-impl ProjectFile {
-    pub fn approval(&self, settings: &Settings) -> Result<Approval, FileError> {
-        self.approval_in(&settings.folder.join(APPROVALS))
+/// The contents of the list.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Approvals {
+    entries: Vec<Entry>,
+    /// The approved files without their comments, by their hashes. Releases up to 0.7.0 have recorded none.
+    options: BTreeMap<String, String>,
+    /// The other lines, which may be a later release's.
+    unknown: Vec<String>,
+}
+
+impl Approvals {
+    pub fn read(settings: &Settings) -> Result<Self, FileError> {
+        Self::read_from(&settings.folder.join(APPROVALS))
     }
 
-    /// Like [`approval`](Self::approval), for a command within a job, which may be unable to read the settings.
-    pub fn approval_without_settings(
-        &self,
-        environment: &dyn Fn(&str) -> Option<OsString>,
-    ) -> Result<Approval, FileError> {
-        let folder = Base::Config.own_directory(environment);
-        self.approval_in(&folder.join(APPROVALS))
+    /// Like [`read`](Self::read), for a command within a job, which may be unable to read the settings.
+    pub fn read_without_settings(environment: &dyn Fn(&str) -> Option<OsString>) -> Result<Self, FileError> {
+        Self::read_from(&Base::Config.own_directory(environment).join(APPROVALS))
     }
 
-    /// For a `directory` that has no file, returns an empty one in the nearest place that has an approval. A checkout of an older
-    /// commit removes the file, and jobs would then silently see home's build instead of the volume.
-    pub fn removed(directory: &Path, settings: &Settings) -> Result<Option<Self>, FileError> {
-        let entries = read(&settings.folder.join(APPROVALS))?;
-        let mut listed = directory
-            .ancestors()
-            .filter(|root| entries.iter().any(|entry| entry.root == *root));
-        let root = listed.find(|root| hash_of(root, &Owners::of(root), &entries).is_some());
-        Ok(root.map(|root| Self {
-            root: root.into(),
-            bytes: Vec::new(),
-        }))
+    /// Changes the stored list under its lock.
+    pub fn change(
+        settings: &Settings,
+        change: impl FnOnce(&mut Self) -> Result<(), FileError>,
+    ) -> Result<(), FileError> {
+        Self::change_in(&settings.folder.join(APPROVALS), change)
     }
 
-    /// Gives the approval, or withdraws those of all present and former checkouts, whatever their files contain.
-    pub fn set_approved(&self, is_approved: bool, settings: &Settings) -> Result<(), FileError> {
-        self.set_approved_in(is_approved, &settings.folder.join(APPROVALS))
-    }
-
-    fn approval_in(&self, list: &Path) -> Result<Approval, FileError> {
-        let (entries, owners, hash) = (read(list)?, Owners::of(&self.root), self.hash());
-        if hash_of(&self.root, &owners, &entries) == Some(&*hash) {
-            return Ok(Approval::Valid);
+    fn read_from(list: &Path) -> Result<Self, FileError> {
+        let unnamed = owner::unnamed(list)?;
+        match files::read(list, OthersAccess::Read) {
+            Err(error) if error.is_missing() => Ok(Self::default()),
+            text => Ok(Self::parse(&text?, unnamed)),
         }
-
-        let roots = self.roots();
-        let approved = Vec::from_iter(roots.iter().filter_map(|root| hash_of(root, &owners, &entries)));
-        Ok(match &approved[..] {
-            [] => Approval::Missing,
-            all if all.contains(&&*hash) => Approval::Valid,
-            _ => Approval::Outdated,
-        })
     }
 
-    fn set_approved_in(&self, is_approved: bool, list: &Path) -> Result<(), FileError> {
-        let (roots, owners) = (self.roots(), Owners::of(&self.root));
+    fn change_in(
+        list: &Path,
+        change: impl FnOnce(&mut Self) -> Result<(), FileError>,
+    ) -> Result<(), FileError> {
         files::change(list, |text| {
-            let (old, unknown) = entry::parse(text, owner::unnamed(list)?);
-            let mut new = old.clone();
-            new.retain(|entry| !roots.contains(&entry.root));
+            let mut new = Self::parse(text, owner::unnamed(list)?);
+            change(&mut new)?;
+            new.options
+                .retain(|hash, _| new.entries.iter().any(|entry| entry.hash == *hash));
+            Ok((new.to_string(), ()))
+        })
+    }
 
-            if is_approved {
-                let owner = owners.preferred().map_err(|source| FileError::Io {
-                    path: self.root.clone(),
-                    source,
-                })?;
-                new.extend(
-                    self.approved_hashes(&roots, &owners, &old)
-                        .map(|(root, hash)| Entry {
-                            hash,
-                            owner,
-                            root: root.clone(),
-                        }),
-                );
+    /// Returns whether the user has approved the options that `file` has.
+    pub fn cover(&self, file: &ProjectFile) -> bool {
+        self.entries_for(&file.root, &Owners::of(&file.root))
+            .any(|entry| entry.hash == file.hash() || self.has_options(entry, file))
+    }
+
+    /// Approves `file`. Each other checkout whose file is covered gets its own entry, so that a worktree on an older commit keeps its
+    /// options when the approval that it has shared is replaced.
+    pub fn approve(&mut self, file: &ProjectFile) -> Result<(), FileError> {
+        let (roots, owners) = (Vec::from_iter(roots(&file.root)), Owners::of(&file.root));
+        let owner = owners.preferred().map_err(|source| FileError::Io {
+            path: file.root.clone(),
+            source,
+        })?;
+
+        let old = self.clone();
+        self.entries.retain(|entry| !roots.contains(&entry.root));
+        for root in roots {
+            let is_covered = |other: &ProjectFile| other.bytes == file.bytes || old.cover(other);
+            let hash = if root == file.root {
+                self.record_options(file)
+            } else if let Some(other) = ProjectFile::read(&root).ok().filter(is_covered) {
+                self.record_options(&other)
+            } else if let Some(entry) = old.entry_at(&root, &owners) {
+                // A file that is changed, missing or unreadable for now keeps the approval that it has.
+                entry.hash.clone()
             } else {
-                new.retain(|entry| !self.may_return_through(entry, &roots, &owners, &old));
-            }
-
-            let lines = new.iter().map(Entry::to_string).chain(unknown);
-            Ok((lines.map(|line| line + "\n").collect(), ()))
-        })
-    }
-
-    /// Returns what `roots` may contain once this file is approved. Each checkout whose file is covered gets its own entry, so that a
-    /// worktree on an older commit keeps its options when the approval that it has shared is replaced.
-    fn approved_hashes<'a>(
-        &'a self,
-        roots: &'a [PathBuf],
-        owners: &'a Owners,
-        old: &'a [Entry],
-    ) -> impl Iterator<Item = (&'a PathBuf, String)> {
-        let former = |root: &PathBuf| hash_of(root, owners, old);
-        let is_covered =
-            move |hash: &String| *hash == self.hash() || roots.iter().any(|root| former(root) == Some(hash));
-
-        roots.iter().filter_map(move |root| {
-            let hash = match *root == self.root {
-                true => self.hash(),
-                // A file that is missing or unreadable for now keeps the approval that it has.
-                false => (Self::read(root).ok().map(|file| file.hash()))
-                    .filter(is_covered)
-                    .or_else(|| former(root).map(str::to_owned))?,
+                continue;
             };
-            Some((root, hash))
-        })
+            self.entries.push(Entry { hash, owner, root });
+        }
+        Ok(())
     }
 
-    /// Returns whether an `entry` for another path would apply again if one of the project's checkouts were put there.
-    fn may_return_through(&self, entry: &Entry, roots: &[PathBuf], owners: &Owners, old: &[Entry]) -> bool {
-        match entry.owner {
+    /// Withdraws the approvals of all present and former checkouts of the project of `file`, whatever their files contain.
+    pub fn revoke(&mut self, file: &ProjectFile) {
+        let (roots, owners) = (Vec::from_iter(roots(&file.root)), Owners::of(&file.root));
+        let (own, others): (Vec<_>, Vec<_>) = self.entries.drain(..).partition(|it| roots.contains(&it.root));
+
+        // An entry for another path would apply again if one of the project's checkouts were put there.
+        let may_return = |entry: &Entry| match entry.owner {
             // Only the contents can show that a vacated path was this project's.
             Owner::BornBy(_) => {
-                let is_same = |other: &Entry| other.hash == entry.hash && roots.contains(&other.root);
-                let is_revoked = entry.hash == self.hash() || old.iter().any(is_same);
+                let is_revoked = entry.hash == file.hash() || own.iter().any(|it| it.hash == entry.hash);
                 is_revoked && entry.root.try_exists().is_ok_and(|exists| !exists)
             }
             owner => roots.iter().any(|root| owners.include(owner, &entry.root, root)),
-        }
+        };
+        self.entries
+            .extend(others.into_iter().filter(|it| !may_return(it)));
     }
 
-    /// Returns the project's directory in each checkout, this one first.
-    pub fn roots(&self) -> Vec<PathBuf> {
-        let mut roots = vec![self.root.clone()];
-        if let Some(own) = Checkout::containing(&self.root) {
-            roots.extend(
-                own.others()
-                    .iter()
-                    .filter_map(|other| own.translate(&self.root, other)),
-            );
+    /// Returns the hash of `file`.
+    fn record_options(&mut self, file: &ProjectFile) -> String {
+        // Only valid files are approved, unless an earlier release has read them differently.
+        if let Ok(table) = file.text().parse::<toml::Table>() {
+            self.options.insert(file.hash(), table.to_string());
         }
-        roots
+        file.hash()
     }
 
+    /// Returns the entries for the project in `root`: that of its own checkout, that of the main one, and then the others.
+    fn entries_for(&self, root: &Path, owners: &Owners) -> impl Iterator<Item = &Entry> {
+        roots(root).filter_map(|root| self.entry_at(&root, owners))
+    }
+
+    /// `root` is the project's directory in one of its checkouts.
+    fn entry_at(&self, root: &Path, owners: &Owners) -> Option<&Entry> {
+        let applies = |entry: &&Entry| entry.root == root && owners.include(entry.owner, root, root);
+        self.entries.iter().find(applies)
+    }
+
+    /// Returns the options of `entry`, as a file in `root`.
+    fn options_of(&self, entry: &Entry, root: &Path) -> Option<ProjectFile> {
+        self.options.get(&entry.hash).map(|text| ProjectFile {
+            root: root.into(),
+            bytes: text.as_bytes().into(),
+        })
+    }
+
+    /// Returns whether the options of `entry` are recorded, and are those of `file`.
+    fn has_options(&self, entry: &Entry, file: &ProjectFile) -> bool {
+        self.options_of(entry, &file.root).is_some_and(|approved| {
+            entry.hash == file.hash()
+                || matches!((approved.parse(), file.parse()), (Ok(one), Ok(other)) if one.is_equivalent(&other))
+        })
+    }
+}
+
+/// Returns a project's directory in each checkout, `root` first. The others are examined only if they are asked for.
+pub fn roots(root: &Path) -> impl Iterator<Item = PathBuf> {
+    let own = std::iter::once(root).filter_map(Checkout::containing);
+    let others = own.flat_map(move |own| {
+        let others = own.others().into_iter();
+        others.filter_map(move |other| own.translate(root, &other))
+    });
+    std::iter::once(root.to_owned()).chain(others)
+}
+
+impl ProjectFile {
     fn hash(&self) -> String {
         blake3::hash(&self.bytes).to_string()
     }
-}
-
-fn read(list: &Path) -> Result<Vec<Entry>, FileError> {
-    let unnamed = owner::unnamed(list)?;
-    match files::read(list, OthersAccess::Read) {
-        Err(error) if error.is_missing() => Ok(Vec::new()),
-        text => Ok(entry::parse(&text?, unnamed).0),
-    }
-}
-
-/// Returns the hash that is approved for the file in `root`, which is the project's directory in one of its checkouts.
-fn hash_of<'a>(root: &Path, owners: &Owners, entries: &'a [Entry]) -> Option<&'a str> {
-    let applies = |entry: &&Entry| entry.root == root && owners.include(entry.owner, root, root);
-    entries.iter().find(applies).map(|entry| &*entry.hash)
 }
