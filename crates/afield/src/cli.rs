@@ -274,6 +274,9 @@ pub struct Run {
     pub view: ViewOptions,
     #[command(flatten)]
     pub reports: reporting::ReportOptions,
+    /// The connection file of the Jupyter kernel that the job is
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub jupyter_connection: Option<PathBuf>,
     /// Whether the job is `afield shell`, to which the settings `spread` and `fallback` do not apply.
     #[arg(skip)]
     pub is_shell: bool,

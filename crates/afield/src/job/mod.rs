@@ -10,6 +10,7 @@ mod devices;
 mod facts;
 mod fallback;
 mod gradle;
+mod jupyter;
 pub mod nested;
 mod password;
 pub mod periodic;
@@ -32,7 +33,7 @@ use afield_proto::print_notice;
 
 use crate::cli::{Run, guesses};
 use crate::config::{Options, Settings};
-use crate::failure::Failure;
+use crate::failure::{Failure, about};
 use at_home::natively;
 use facts::Facts;
 
@@ -64,5 +65,10 @@ pub fn run(arguments: &Run, options: Options) -> Result<u8, Failure> {
         settings,
         arguments.is_shell,
     );
-    start::start(&plan?)
+
+    let plan = plan?;
+    if plan.container.is_some() && arguments.jupyter_connection.is_some() {
+        jupyter::end_with_parent().map_err(about("cannot watch the process that has started the kernel"))?;
+    }
+    start::start(&plan)
 }

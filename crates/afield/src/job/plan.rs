@@ -16,7 +16,7 @@ use super::contain::Container;
 use super::facts::Facts;
 use super::project::{self, Additions, Notices};
 use super::resources::{self, Needs};
-use super::{fallback, temporary, view};
+use super::{fallback, jupyter, temporary, view};
 use crate::cli::checkpoint::Periodic;
 use crate::cli::reporting::ReportOptions;
 use crate::cli::{Run, ViewOptions};
@@ -91,11 +91,14 @@ pub fn plan(
     let mut layers = arguments.view.clone();
     layers.private_tmp |= added.private_tmp;
     layers.resources.node_volume.extend_from_slice(&added.volumes);
-    let container =
+    let mut container =
         Container::of(&arguments.contain, added.container.clone())?.map(|container| Container {
             is_apart: arguments.view.private_tmp || settings.layers.private_tmp,
             ..container
         });
+    if let Some((container, file)) = container.as_mut().zip(arguments.jupyter_connection.as_ref()) {
+        jupyter::publish(&facts.base.absolute(file), &mut container.ports)?;
+    }
 
     let (queue, retries) = (arguments.priority_in_queue(), arguments.retry.unwrap_or(0));
     let has_checkpoints = arguments.periodic.checkpoint_every.is_some();

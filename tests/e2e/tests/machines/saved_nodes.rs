@@ -257,9 +257,35 @@ refuses 'pip install ipykernel' afield setup --jupyter big
 refuses 'unknown node' afield setup --jupyter bog
 echo 'def get_kernel_dict(): return {"argv": [], "metadata": {"debugger": True}}' >ipykernel/kernelspec.py
 : >ipykernel/__init__.py; afield setup --jupyter big
-grep '"debugger": true' data/kernels/afield-big/kernel.json
+grep '"debugger": true' data/kernels/afield-big-*/kernel.json
 # This is how Jupyter starts and interrupts a kernel.
 python3 jupyter.py
+"#
+    ));
+}
+
+#[test]
+fn a_projects_jupyter_kernel_sees_its_volumes_and_ends_with_jupyter() {
+    require(&["python3"]);
+    check(concat!(
+        write_files!("saved_nodes/", "project_kernel.py"),
+        r#"
+invite --options priority=normal,volumes=yes; afield node add big - <line
+export PYTHONPATH=$PWD JUPYTER_DATA_DIR=$PWD/data; mv project_kernel.py ipykernel_launcher.py
+mkdir ipykernel; echo 'def get_kernel_dict(): return {}' >ipykernel/kernelspec.py; : >ipykernel/__init__.py
+for name in second other/first first; do
+    mkdir -p $name/runs; printf '%s\n' 'contain = "project"' 'volumes = ["runs"]' >$name/afield.toml
+    says "Python 3 on big .${name#*/}." env -C $name afield setup --jupyter big
+done
+equal "$(ls data/kernels | wc -l)" 3
+rm -r data; cd first; afield init --approve; afield setup --jupyter big
+says 'replaces the former kernel' env -C runs afield setup --jupyter big
+
+echo home >runs/last; afield run --on big sh -c 'echo node >runs/last'
+python3 ../ipykernel_launcher.py >../answers
+equal "$(grep -cx node ../answers)" 5
+has_no_jobs() { test "$(afield ps --json)" = '[]'; }
+await has_no_jobs
 "#
     ));
 }
