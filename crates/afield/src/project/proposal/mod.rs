@@ -9,6 +9,7 @@ mod cargo;
 mod editor_outputs;
 mod lock_files;
 mod makefile;
+mod mypy;
 mod outputs;
 mod presets;
 #[cfg(test)]

@@ -7,14 +7,11 @@
 //! | CMake, Meson, Autoconf | [those that are configured or preset](build_trees), or else `build` |
 //! | Gradle | `build` of each module |
 //! | Maven | `target` of each module |
-//! | mypy | `.mypy_cache` |
-//!
-//! mypy's cache consists of many databases, each of which it locks. It writes a `.gitignore` there after each run, so the volume
-//! stays out of `git status`. pytest and Ruff do that only in a directory that they have created, and their caches get no volume.
+//! | mypy | [its cache](mypy), by default `.mypy_cache` |
 
 use std::path::{Path, PathBuf};
 
-use super::{build_trees, cargo, directories_near, has_any, path_variable, text_of};
+use super::{build_trees, cargo, directories_near, has_any, mypy, path_variable, text_of};
 use crate::config::node_directories::target_of;
 
 pub(super) const GRADLE: [&str; 4] = [
@@ -22,28 +19,6 @@ pub(super) const GRADLE: [&str; 4] = [
     "build.gradle.kts",
     "settings.gradle",
     "settings.gradle.kts",
-];
-
-const PYTHON: [&str; 7] = [
-    "pyproject.toml",
-    "setup.py",
-    "setup.cfg",
-    "requirements.txt",
-    "pytest.ini",
-    "tox.ini",
-    "uv.lock",
-];
-
-/// The files that only a project with mypy has, and those that may name it.
-const MYPY: [&str; 3] = ["mypy.ini", ".mypy.ini", ".mypy_cache"];
-const PYTHON_TOOL_LISTS: [&str; 7] = [
-    "pyproject.toml",
-    "setup.cfg",
-    "tox.ini",
-    "noxfile.py",
-    "requirements.txt",
-    "requirements-dev.txt",
-    ".pre-commit-config.yaml",
 ];
 
 /// The directories that have no modules of Gradle or Maven.
@@ -81,9 +56,10 @@ pub(super) fn find(root: &Path) -> Vec<Output> {
         all.extend(go_cache(&path_variable).map(|path| Output::new(path, purpose)));
     }
     all.extend(build_trees::find(root));
-    if uses_mypy(root) {
-        all.push(Output::new(root.join(".mypy_cache"), "mypy's cache"));
-    }
+    all.extend(mypy::cache(root, &path_variable).map(|path| Output {
+        input: mypy::foreign_entry(&path),
+        ..Output::new(path, "mypy's cache")
+    }));
 
     for (names, output, purpose) in [
         (
@@ -118,11 +94,6 @@ pub(super) fn go_cache(variable: &dyn Fn(&str) -> Option<PathBuf>) -> Option<Pat
     let chosen = variable("GOCACHE").or_else(saved);
     Some(chosen.unwrap_or_else(|| base("XDG_CACHE_HOME", "~/.cache").join("go-build")))
         .filter(|path| path.is_absolute())
-}
-
-fn uses_mypy(root: &Path) -> bool {
-    let names_it = |name: &&str| text_of(&root.join(name)).contains("mypy");
-    has_any(root, &MYPY) || has_any(root, &PYTHON) && PYTHON_TOOL_LISTS.iter().any(names_it)
 }
 
 /// Returns the directories that have one of `names`, if `root` has.

@@ -171,6 +171,113 @@ fn presets_name_the_build_directories() {
 }
 
 #[test]
+fn presets_follow_their_schema() {
+    let builds = |version: u32, presets: serde_json::Value| {
+        let files = Files::new("");
+        let included = json!({"version": version, "configurePresets": [
+            {"name": "base", "hidden": true, "binaryDir": "${fileDir}/${presetName}", "environment": {"HERE": "${fileDir}"}},
+            {"name": "never", "hidden": true, "condition": false},
+            {"name": "null", "hidden": true, "condition": null},
+        ]});
+        files.write("sub/base.json", &included.to_string());
+        let top = json!({"version": 13, "include": ["sub/base.json"], "configurePresets": presets});
+        files.write("CMakePresets.json", &top.to_string());
+
+        let builds = presets::paths(&files.root).builds;
+        Vec::from_iter(
+            builds
+                .iter()
+                .map(|it| it.strip_prefix(&files.root).unwrap().to_str().unwrap()),
+        )
+        .join(" ")
+    };
+
+    let heirs = json!([
+        {"name": "a", "inherits": "base"},
+        {"name": "b", "inherits": "base", "binaryDir": "$env{HERE}/${configurePresetName}"},
+    ]);
+    assert_eq!(builds(11, heirs.clone()), "a b");
+    assert_eq!(builds(12, heirs), "sub/a sub/b");
+
+    let macros = json!([
+        {"name": "a", "binaryDir": "a$env{AFIELD_UNSET}$penv{AFIELD_UNSET}${generator}"},
+        {"name": "b", "binaryDir": "b$env{EMPTY}$env{AFIELD_UNSET}", "environment": {"EMPTY": "", "AFIELD_UNSET": null}},
+        {"name": "c", "binaryDir": "c$x${pathListSep}${dollar}"},
+        {"name": "d", "binaryDir": "d$env{LOOP}", "environment": {"LOOP": "$env{LOOP}"}},
+    ]);
+    assert_eq!(builds(13, macros), "a b c$x:$");
+
+    let unix = json!({"type": "inList", "string": "${hostSystemName}", "list": ["Darwin", "Linux"]});
+    let unknown = json!({"type": "matches", "string": "a", "regex": "a"});
+    for (condition, expected) in [
+        (unix.clone(), "a"),
+        (json!({"type": "not", "condition": unix}), ""),
+        (json!({"type": "not", "condition": unknown}), "a"),
+        (json!({"type": "allOf", "conditions": [unknown, false]}), ""),
+        (json!({"type": "anyOf", "conditions": [unknown, false]}), "a"),
+        (
+            json!({"type": "notEquals", "lhs": "$env{AFIELD_UNSET}", "rhs": ""}),
+            "",
+        ),
+        (json!(null), "a"),
+    ] {
+        let preset = json!([{"name": "a", "inherits": "never", "binaryDir": "a", "condition": condition}]);
+        assert_eq!(builds(13, preset), expected, "{condition}");
+    }
+    assert_eq!(
+        builds(13, json!([{"name": "a", "inherits": ["null", "never", "base"]}])),
+        ""
+    );
+}
+
+#[test]
+fn mypys_settings_name_its_cache() {
+    let cache = |files: &str, variables: &[(&str, &str)]| {
+        let files = Files::new(files);
+        let path = mypy::cache(&files.root, &environment(variables))?;
+        let inner = path.strip_prefix(files.root.parent().unwrap()).unwrap_or(&path);
+        Some(inner.to_str().unwrap().to_owned())
+    };
+
+    let toml = "pyproject.toml=[tool.mypy]\ncache_dir='toml'";
+    for (files, expected) in [
+        (toml, "project/toml"),
+        (
+            &format!("{toml} .mypy.ini=[mypy]\n#cache_dir=a\nCache_Dir:\tini"),
+            "project/ini",
+        ),
+        (
+            &format!("{toml} mypy.ini=[mypy]\n[mypy-a]\ncache_dir=a"),
+            "project/.mypy_cache",
+        ),
+        (
+            "pyproject.toml=[tool.ruff] setup.cfg=[mypy]\ncache_dir=${A}/$A.$B",
+            "project/a/a.$B",
+        ),
+        (
+            "setup.cfg=#mypy ../mypy.ini=[mypy]\ncache_dir=$MYPY_CONFIG_FILE_DIR/above",
+            "above",
+        ),
+    ] {
+        assert_eq!(cache(files, &[("A", "a")]).unwrap(), expected, "{files}");
+    }
+    assert_eq!(cache(toml, &[("MYPY_CACHE_DIR", "/given")]).unwrap(), "/given");
+    assert_eq!(cache(toml, &[("MYPY_CACHE_DIR", "/dev/null")]), None);
+    assert_eq!(cache("setup.py", &[("MYPY_CACHE_DIR", "/given")]), None);
+
+    assert_eq!(
+        proposal(&format!("{toml} toml/3.14/x toml/CACHEDIR.TAG")).1,
+        "toml"
+    );
+    assert_eq!(proposal(&format!("{toml} toml/3.14/x toml/results")).1, "");
+    assert!(
+        proposal("mypy.ini=[mypy]\ncache_dir=a/b")
+            .0
+            .contains("its parent, which is missing")
+    );
+}
+
+#[test]
 fn no_volume_hides_an_installation_or_an_input() {
     let proposed = |files: &str, presets: serde_json::Value| {
         let files = Files::new(&format!("CMakeLists.txt {files}"));

@@ -107,8 +107,9 @@ fn objection(root: &Path, output: &Output) -> Option<String> {
         let input = input.strip_prefix(root).unwrap_or(input).display();
         return Some(format!("a volume starts empty, and the build needs {input}"));
     }
-    if output.has_headers && path.starts_with(root) && path.parent().is_some_and(|parent| !parent.exists()) {
-        let why = "jobs could not install into its parent, which is missing; create that, and run `afield init` again";
+    if path.starts_with(root) && path.parent().is_some_and(|parent| !parent.exists()) {
+        let why =
+            "jobs could not write to its parent, which is missing; create that, and run `afield init` again";
         return Some(why.to_owned());
     }
 
