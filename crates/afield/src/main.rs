@@ -30,7 +30,7 @@
 //! | file identity, `stat`, and paths through `/proc/self/fd` | `trace::{identities, stat_result}`, `intercept::{status, locate}`, `file_client::client::status`, `link::identity` |
 //! | file systems and mounts | `fuse_device::connections`, `daemon::sandbox::filesystems` |
 //! | a node's devices in home's tree | `devices::install`, `fuse_device::grafts`, `link::devices`, `jobs::queue::devices` |
-//! | git and volumes; removing a volume | `afield::project::git`, `intercept::removals` |
+//! | git and volumes; removing a volume | `afield::project::git`, `git::tracked`, `agent::process::tracked`, `intercept::removals` |
 //! | write-behind | `file_client::write_behind`, `file_service::files::write_behind` |
 //! | deferred changes to files | `link::deferred`, `file_client::client::deferral`, `file_service::files::deferred`, `agent::session::writes::lost_writes`, `rerun::salvage` |
 //! | the files that a job holds, and their recall | `file_client::caches::holdings`, `file_client::spares`, `file_client::client::delegation`, `file_service::files::delegation`, `file_service::coherence::recalls` |

@@ -195,7 +195,7 @@ pub struct NodeVolumes {
     /// Copy paths, or the matches of patterns, from a volume to home
     #[arg(long, value_name = "PATH", num_args = 1.., group = "action")]
     pub copy: Vec<PathBuf>,
-    /// With --copy: also replace files that are newer at home
+    /// With --copy: replace newer files too, and copy growing logs
     #[arg(long, requires = "copy", conflicts_with_all = ["remove", "adopt", "prune", "json"])]
     pub force: bool,
     /// List the volumes whose project is gone, and ask whether to delete them

@@ -255,12 +255,7 @@ impl Merger<'_> {
             }
         }
 
-        self.notes.extend(tracked::check(
-            self.file,
-            &added,
-            base.directory(),
-            &self.facts.git,
-        )?);
+        tracked::check(self.file, &added, base.directory(), &self.facts.git)?;
         Ok((added, copies))
     }
 

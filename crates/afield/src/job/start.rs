@@ -6,7 +6,7 @@ use std::time::Instant;
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
 use afield_link::wall_clock::Skew;
-use afield_proto::messages::Holdings;
+use afield_proto::messages::{Holdings, ProjectVolumes};
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::print_notice;
 use afield_supervisor::Spread;
@@ -154,6 +154,13 @@ fn job(
             directories: plan.own.iter().map(Into::into).collect(),
         }),
         copies: plan.copies.clone(),
+        project_volumes: (plan.project.as_ref())
+            .filter(|_| !plan.project_volumes.is_empty() || !plan.copies.is_empty())
+            .map(|root| ProjectVolumes {
+                root: root.into(),
+                targets: plan.project_volumes.iter().map(Into::into).collect(),
+                builds: None,
+            }),
         needs_clock: !plan.project_volumes.is_empty(),
         wants_advice: !plan.reports.quiet && io::stderr().is_terminal(),
         rerun: (plan.retries > 0 || has_checkpoints).then(|| Policy {
@@ -191,6 +198,14 @@ fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
             AlternativeStart::ClockAhead(why) => {
                 refuse_builds(plan, &why)?;
                 job.needs_clock = false;
+            }
+            AlternativeStart::WithBuildDirectories => {
+                let Some(project) = job.project_volumes.as_mut().filter(|it| it.builds.is_none()) else {
+                    bail!("the agent has asked for the build directories in vain: run `afield agent stop`");
+                };
+                let volumes = Vec::from_iter(plan.copies.iter().map(|it| it.target.clone().into()));
+                let builds = proposal::build_directories(project.root.as_ref(), &volumes);
+                project.builds = Some(builds.into_iter().map(Into::into).collect());
             }
             AlternativeStart::Requeue => {
                 let assigned = devices::place(plan)?;

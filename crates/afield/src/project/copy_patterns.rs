@@ -38,6 +38,7 @@ pub fn selection(copy: &[Spanned<String>], volume: &Path, target: &Path) -> Opti
         target: target.into(),
         patterns,
         is_automatic: true,
+        keeps_links: false,
     })
 }
 

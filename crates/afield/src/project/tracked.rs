@@ -5,19 +5,20 @@
 
 use std::path::{Path, PathBuf};
 
+use afield_git::tracked::{Kind, Tracked};
 use afield_text::shell_word;
 
 use super::ProjectFile;
-use super::git::{GitVariables, Tracked, tracked_in};
+use super::git::{GitVariables, tracked_in};
 use crate::failure::Failure;
 
-/// Fails if one of `volumes` hides more than placeholders, or might. Returns a warning for each that hides those.
+/// Fails if one of `volumes` hides more than placeholders, or might. The agent sends those to the volume.
 pub fn check(
     file: &ProjectFile,
     volumes: &[PathBuf],
     working: &Path,
     variables: &GitVariables,
-) -> Result<Vec<String>, Failure> {
+) -> Result<(), Failure> {
     let refusal = |text: String| failure!("{}: {text}", file.name());
     let found = tracked_in(&file.root, volumes, working, variables).map_err(|error| {
         let options: Vec<String> = volumes.iter().map(|volume| option(volume)).collect();
@@ -29,46 +30,27 @@ pub fn check(
         ))
     })?;
 
-    let mut warnings = Vec::new();
     for (volume, tracked) in volumes.iter().zip(found) {
-        let Some(tracked) = tracked else {
-            continue;
-        };
-        let problem = format!(
-            "volume `{}` {}",
-            shown(volume, &file.root),
-            describe(&tracked, &file.root)
-        );
-
-        match tracked {
-            Tracked::Placeholder(path) => warnings.push(format!(
-                "{problem}, so `git commit -a` in a job would record its deletion; `git rm --cached {}` ends this warning",
-                shell_word(&path)
-            )),
-            Tracked::File(_) | Tracked::JujutsuFile(_) | Tracked::Submodule(_) => {
-                let consequence = match tracked {
-                    Tracked::JujutsuFile(_) => "jj in a job would record tracked files as deleted",
-                    _ => "git in a job would report tracked files as deleted",
-                };
-                return Err(refusal(format!(
-                    "{problem}, so {consequence}. Remove it from \
-                     `volumes` and run `afield init`, or add `{}` to use it anyway",
-                    option(volume)
-                )));
-            }
+        if let Some(tracked) = tracked.filter(|it| it.kind != Kind::Placeholder) {
+            return Err(refusal(format!(
+                "volume `{}` {}, so {} in a job would take tracked files for deleted. Remove it from \
+                 `volumes` and run `afield init`, or add `{}` to use it anyway",
+                shown(volume, &file.root),
+                describe(&tracked, &file.root),
+                tracked.tool,
+                option(volume)
+            )));
         }
     }
-    Ok(warnings)
+    Ok(())
 }
 
 /// Returns the rest of a sentence about the directory that has `tracked`.
 pub fn describe(tracked: &Tracked, root: &Path) -> String {
-    match tracked {
-        Tracked::Placeholder(path) | Tracked::File(path) => {
-            format!("covers {}, which git tracks", shown(path, root))
-        }
-        Tracked::JujutsuFile(path) => format!("covers {}, which Jujutsu tracks", shown(path, root)),
-        Tracked::Submodule(path) => format!("overlaps the submodule {}", shown(path, root)),
+    let path = shown(&tracked.path, root);
+    match tracked.kind {
+        Kind::Placeholder | Kind::File => format!("covers {path}, which {} tracks", tracked.tool),
+        Kind::Submodule => format!("overlaps the submodule {path}"),
     }
 }
 

@@ -324,6 +324,7 @@ impl MainLoop {
             | ToDeputy::NeedsPrompt(_)
             | ToDeputy::DeviceBusy(_)
             | ToDeputy::ClockAhead(_)
+            | ToDeputy::NeedsBuildDirectories
             | ToDeputy::ExecDirectly
             | ToDeputy::Spawned(_) => {
                 deputy

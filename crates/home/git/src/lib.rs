@@ -1,4 +1,4 @@
-//! Reads a git repository's files: which paths it tracks, and which worktrees it has. This crate never writes.
+//! Reads a git repository's files: which paths it or Jujutsu tracks, and which worktrees it has. This crate never writes.
 //!
 //! git itself is never run. It may be missing, or refuse a repository of another owner, as in many containers. Even `git ls-files` runs
 //! `core.fsmonitor`, and in a partial clone can start a fetch, and the options that prevent this differ between versions. A child
@@ -6,7 +6,9 @@
 //! every entry, whereas `index` only scans the names.
 
 pub mod index;
+mod jujutsu;
 pub mod repository;
+pub mod tracked;
 mod worktree;
 
 use std::io;

@@ -27,7 +27,11 @@ pub struct GitVariables {
 
 impl GitVariables {
     pub fn of_process() -> Self {
-        let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
+        Self::of(|name| env::var_os(name))
+    }
+
+    pub fn of(environment: impl Fn(&str) -> Option<OsString>) -> Self {
+        let variable = |name| environment(name).filter(|value| !value.is_empty());
         Self {
             across: variable(ACROSS_VARIABLE),
             ceilings: variable(CEILINGS_VARIABLE),

@@ -113,6 +113,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         allows_lost_workers: false,
         holdings: None,
         copies: Vec::new(),
+        project_volumes: None,
         needs_clock: false,
         wants_advice: false,
         remedies: None,

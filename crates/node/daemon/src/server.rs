@@ -176,6 +176,12 @@ impl Node for Server {
         answer: Answer<Result<CopyReply, String>>,
     ) -> Result<(), SessionError> {
         let lender = self.lender.clone();
+        if matches!(request, CopyRequest::Write(_)) {
+            let _ = self
+                .spawner
+                .send(Task::WriteVolume(Box::new((lender, request)), answer));
+            return Ok(());
+        }
         self.reply_from_thread(answer, move || crate::copies::serve(&lender, &request))
     }
 

@@ -7,13 +7,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use afield_context::threads;
-use afield_devices::Loan;
+use afield_devices::{Lender, Loan};
 use afield_fuse_server::FuseServer;
 use afield_fuse_server::programs;
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
 use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
+use afield_link::copies::{CopyReply, CopyRequest};
 use afield_link::resources::{Claims, NodeDirectory, Volume};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, pidfd};
@@ -54,6 +55,8 @@ pub enum Task {
     /// Reserves them again.
     RenewLoan(Answer<bool>),
     ReplaceVolumes(Replacement),
+    /// Puts files into a volume, ahead of the start of the job that needs them.
+    WriteVolume(Box<(Lender, CopyRequest)>, Answer<Result<CopyReply, String>>),
 }
 
 /// A request to give the session other volumes.
@@ -180,6 +183,11 @@ impl Spawner {
                 // The receiver may have timed out.
                 let _ = answer.send(sent);
                 handles.end_inheriting(&inherited);
+            }
+            Task::WriteVolume(write, answer) => {
+                if let Err(error) = answer.send(&crate::copies::serve(&write.0, &write.1)) {
+                    debug!("notifying home: {error}");
+                }
             }
             Task::ReturnLoan => {
                 if !self.loan.release(&self.sandbox.loan(), || self.is_empty()) {

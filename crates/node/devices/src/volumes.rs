@@ -6,14 +6,18 @@
 //! | `HOME/ID/` | one volume: the first 32 hexadecimal digits of the BLAKE3 hash of its path in jobs |
 //! | `HOME/ID/volume` | the line `afield-volume 1`, then that path |
 //! | `HOME/ID/project` | the [directory at home](projects) for which it was made |
+//! | `HOME/ID/identity` | the number that [tells it from other volumes](identity) |
+//! | `HOME/ID/incoming/` | the files that home is [sending](writing) |
 //! | `HOME/ID/data/` | the job's files |
 //!
 //! Sessions hold a shared `flock` on `volume`, and a removal an exclusive one. That file appears complete and is removed
 //! last, so a volume stays listed if its removal is interrupted.
 
+mod identity;
 mod projects;
 mod reading;
 mod writers;
+mod writing;
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -177,6 +181,8 @@ impl Volumes {
 
 /// Removes a volume whose files are gone.
 fn forget(folder: &Path) -> io::Result<()> {
+    writing::discard(&folder.join(writing::INCOMING))?;
+    identity::remove(folder)?;
     projects::remove(folder)?;
     fs::remove_file(folder.join(RECORD))?;
 
@@ -230,6 +236,7 @@ fn describe_folder(folder: &Path, target: OsString) -> Volume {
         target,
         source: folder.join(DATA).into(),
         bytes: 0,
+        is_new: identity::is_new(folder),
         is_empty: fs::read_dir(folder.join(DATA)).is_ok_and(|mut entries| entries.next().is_none()),
         problem: project.as_ref().err().map(ToString::to_string),
         project: project.unwrap_or_default(),

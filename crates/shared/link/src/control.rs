@@ -261,7 +261,7 @@ pub trait Node {
     #[at_most_once(timeout = "600s")]
     #[later]
     fn volumes(&self, request: VolumeRequest) -> Result<Vec<Volume>, String>;
-    /// Lists or reads the files of a volume.
+    /// Lists, reads or writes the files of a volume.
     #[at_most_once(timeout = "600s")]
     #[later]
     fn copy(&self, request: CopyRequest) -> Result<CopyReply, String>;

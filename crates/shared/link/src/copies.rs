@@ -1,4 +1,4 @@
-//! The messages with which home copies files from a volume.
+//! The messages with which home copies files from and to a volume.
 //!
 //! The node lists the files that match some patterns, and home then reads those that it wants. When a job ends, the node
 //! sends a listing unasked, so home waits for the node only if something has changed.
@@ -18,6 +18,10 @@ pub const AUTOMATIC_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of files in one [`CopyRequest::Read`].
 pub const READ_FILES_MAX: usize = 1024;
 
+/// A random number that tells a volume from all others, even from one with the same path on a node of the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeIdentity(pub u64);
+
 /// Some of a volume's files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
@@ -26,6 +30,8 @@ pub struct Selection {
     pub patterns: Vec<Pattern>,
     /// Set for the copy at a job's end. Its listing has only regular files, with their digests, and no second part.
     pub is_automatic: bool,
+    /// Whether a symbolic link never stands for the file to which it leads.
+    pub keeps_links: bool,
 }
 
 /// A pattern for paths relative to a volume. The empty one matches the volume itself.
@@ -47,13 +53,59 @@ pub enum CopyRequest {
         target: OsString,
         files: Vec<(OsString, Stamp)>,
         offset: u64,
+        /// Whether a file that a job is appending to is read up to its listed size.
+        reads_growing: bool,
     },
+    /// The node carries this out before it starts any job that home sends afterwards.
+    Write(Delivery),
+}
+
+/// A part of a transfer of regular files to a volume. None of them appears there before the last part.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    pub target: OsString,
+    pub purpose: Purpose,
+    pub pieces: Vec<Piece>,
+    /// Empty except in the last part.
+    pub files: Vec<Delivered>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Purpose {
+    /// The files are the first contents of a [new](crate::resources::Volume::is_new) volume.
+    Seed,
+    /// Each file replaces an older one. Holds a number that tells this transfer from others.
+    Update(u64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    /// The index in [`Delivery::files`].
+    pub file: u32,
+    pub offset: u64,
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivered {
+    /// Relative to the volume.
+    pub path: OsString,
+    pub bytes: u64,
+    /// The permission bits.
+    pub mode: u32,
+    pub modified: (i64, i64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyReply {
     Listing(Listing),
     Parts(Vec<Part>),
+    Written,
+    /// Answers the last part of a [`Purpose::Seed`].
+    Seeded(VolumeIdentity),
+    /// Answers any part of one, if the volume is no longer new.
+    NotNew,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +113,8 @@ pub struct Listing {
     /// In the order of `Path`, where a directory's contents follow it directly.
     pub entries: Vec<Entry>,
     pub is_complete: bool,
+    /// `None` if the node cannot record one, as on a full disk.
+    pub volume: Option<VolumeIdentity>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +161,8 @@ pub enum Part {
     },
     /// The data was that of the requested version.
     End,
+    /// The data was the beginning of a file that a job is still writing.
+    Growing,
     /// The file is open for writing, or no longer has that version.
     Busy,
     Failed(String),

@@ -89,6 +89,8 @@ pub struct Volume {
     pub bytes: u64,
     /// Whether it is known to have no entry at all.
     pub is_empty: bool,
+    /// Whether it is empty, and has never been seeded or listed for a copy.
+    pub is_new: bool,
     /// Why `bytes` is incomplete, or the volume unusable.
     pub problem: Option<String>,
     /// `None` until a job has [claimed](VolumeRequest::Claim) the volume.

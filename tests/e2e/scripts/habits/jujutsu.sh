@@ -19,8 +19,11 @@ for name in colocated alone secondary; do
     uses buil
 done
 
-# Any command of jj records that a placeholder is gone.
-refuses 'covers keep/.gitkeep, which Jujutsu tracks' uses keep
+# Any command of jj would record that a placeholder is gone.
+mkdir -p keep
+touch keep/.gitkeep
+uses keep
+job test -e keep/.gitkeep
 refuses 'overlaps the submodule vendor/library' uses vendor
 (mkdir build; cd build; refuses 'covers x/link.ld' uses x; uses src)
 workspace nested; refuses 'covers nested/src/main.c' uses nested/src

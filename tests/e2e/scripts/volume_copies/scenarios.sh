@@ -296,9 +296,72 @@ busy() {
     hold 'echo 2 > other; exec 3> model; echo head >&3' 'echo tail >&3'
     refuses 'v/model: a job is writing it' copy v
     expect "$(cat v/model v/other)" $'whole\n2'
+    says 'still writing .*/v/model' copy v --force
+    expect "$(cat v/model v/.afield-kept/1/model)" $'head\nwhole'
     release
     copy v
     expect "$(< v/model)" $'head\ntail'
+}
+
+# The node loses its disk, and `w` is a build directory.
+replaced() {
+    touch Cargo.toml
+    export CARGO_TARGET_DIR=w
+    approve '"v/last", "w/app"'
+    train() { in_volume "echo \$((\$(cat last 2> /dev/null) + $1)) > last; ls ../w; echo 1 > ../w/app"; }
+    replace() { afield agent stop; rm -r "$(afield node volumes big --json | grep -Po '"node_path": *"\K[^"]*(?=/[^/]*/data)' | head -1)"; afield agent stop; }
+    train 12
+    replace
+    expect "$(train 1 2> "$said"; cat v/last v/.afield-kept/1/last)" $'13\n12'
+    grep -q '/v on big starts with the 1 file' "$said"
+
+    afield node volumes big --remove v
+    says 'starts without home.s copies' train 2
+    expect "$(cat v/last v/.afield-kept/2/last)" $'2\n13'
+}
+
+checkouts() {
+    export GIT_{AUTHOR,COMMITTER}_{NAME,EMAIL}=someone GIT_CONFIG_GLOBAL=/dev/null
+    is_clean() { expect "$("$@" git status --porcelain -uno)" ''; }
+    git init -q -b main
+    approve ''
+    mkdir w
+    echo '*.o' > w/.gitignore
+    git add .
+    git commit -qm first
+    git switch -qc topic
+    mkdir -p v/tools
+    echo release > v/tools/release.sh
+    ln -s tools/release.sh v/link
+    git add v
+    git commit -qm scripts
+    git switch -qc ignoring main
+    echo '*.a' > w/.gitignore
+    git commit -qam patterns
+    git switch -q main
+
+    # A placeholder follows either side's checkout.
+    is_clean run
+    run git switch -q ignoring
+    is_clean env
+    git switch -q main
+    is_clean run
+
+    # A job that leaves the branch again has done no harm.
+    hold 'cd ..; git switch -q topic' 'git switch -q main'
+    is_clean env
+    release
+    test ! -e v/tools/release.sh
+
+    hold 'cd ..' 'echo >> afield.toml; git commit -qam edit; rm -r v/*; git restore -s @~ afield.toml'
+    git switch -qc other topic
+    release
+    expect "$(git show --format= --name-status)" $'M\tafield.toml'
+    git switch -qf main
+
+    expect "$(run git merge -q topic 2> "$said" || echo $?)" 125
+    grep -q 'volume v now covers v/link, which git tracks' "$said"
+    is_clean env
 }
 
 open_at_home() {

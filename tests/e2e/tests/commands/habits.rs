@@ -32,7 +32,7 @@ fn an_approval_of_0_6_0_covers_no_later_checkout() {
 
 #[test]
 fn a_volume_hides_no_file_that_jujutsu_tracks() {
-    let sample = include_bytes!("../../../../crates/afield/samples/jj-0.40.tree_state");
+    let sample = include_bytes!("../../../../crates/home/git/samples/jj-0.40.tree_state");
     let escapes = String::from_iter(sample.iter().map(|byte| format!("\\x{byte:02x}")));
     in_project(&format!("sample='{escapes}'\n{}", script!("habits/jujutsu.sh")));
 }

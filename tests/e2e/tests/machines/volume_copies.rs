@@ -93,6 +93,17 @@ fn a_requested_copy_skips_what_a_job_is_writing() {
 }
 
 #[test]
+fn work_resumes_on_a_replaced_machine() {
+    scenario(&["replaced"]);
+}
+
+#[test]
+fn no_checkout_makes_a_tracked_file_look_deleted() {
+    require(&["git"]);
+    scenario(&["checkouts"]);
+}
+
+#[test]
 fn a_database_never_meets_another_versions_journal() {
     require(&["python3"]);
     scenario(&["journals"]);

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use afield_confine::copies::{Cause, Destination, Outcome, copy_requested};
+use afield_confine::copies::{Cause, Destination, Outcome, copy_requested, withhold_results};
 use afield_confine::grant::Origin;
 use afield_home_sys::{process, signals};
 use afield_link::copies::{CopyReply, CopyRequest, Part, Pattern, Selection};
@@ -17,7 +17,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::bytes;
 use afield_proto::{client, print_notice, progress};
 use afield_sync::mpsc::{RecvTimeoutError, channel};
-use afield_text::{counted, printable};
+use afield_text::{counted, printable, shown_path};
 use afield_view::Guard;
 
 use crate::cli::ViewOptions;
@@ -71,13 +71,21 @@ pub fn copy(
     report(&selections, &outcome.map_err(Failure::internal)?)
 }
 
+/// Keeps the copies of a volume that the user has removed out of its successor.
+pub fn note_removal(target: &Path, node: &NamedNode, settings: &Settings) -> Result<(), Failure> {
+    withhold_results(target, &node.name, &settings.state).map_err(|cause| {
+        let target = shown_path(target);
+        failure!("the next job may start the new volume with home's copies in {target}: {cause}")
+    })
+}
+
 fn data_bytes(reply: &CopyReply) -> u64 {
     match reply {
         CopyReply::Parts(parts) => parts.iter().fold(0, |sum, part| match part {
             Part::Data { bytes, .. } => sum + bytes.len() as u64,
             _ => sum,
         }),
-        CopyReply::Listing(_) => 0,
+        _ => 0,
     }
 }
 
@@ -108,6 +116,7 @@ fn select(choice: &NodeVolumes, volumes: &[Volume]) -> Result<Vec<Selection>, Fa
         target: volume.target.clone(),
         patterns,
         is_automatic: false,
+        keeps_links: false,
     };
     Ok(patterns.into_iter().map(selection).collect())
 }
@@ -163,6 +172,7 @@ fn report(selections: &[Selection], outcome: &Outcome) -> Result<(), Failure> {
             printable(&selection.target.to_string_lossy())
         ))?;
     }
+    outcome.notices.iter().for_each(print_notice);
     for cause in &outcome.unrecorded {
         print_notice(printable(&format!(
             "afield could not record which files it has copied, so the copies will count as your own files: {cause}"

@@ -154,10 +154,11 @@ fn of_node(
     let node = Node::connect(settings, &node)?;
 
     if !choice.remove.is_empty() {
-        return choice
-            .remove
-            .iter()
-            .try_for_each(|given| node.remove(node.listed(given)?.as_os_str()));
+        return choice.remove.iter().try_for_each(|given| {
+            let target = node.listed(given)?;
+            node.remove(target.as_os_str())?;
+            volume_copy::note_removal(&target, node.node, settings)
+        });
     }
     if choice.prune {
         return node.prune(choice.yes);

@@ -21,9 +21,11 @@ use std::path::{Path, PathBuf};
 use afield_link::resources::NodeResources;
 use afield_linux::proc::mountinfo;
 
-use super::repository::{ACROSS_VARIABLE, CEILINGS_VARIABLE, GitVariables, is_boundary, is_top, top_above};
 use crate::failure::error_text;
 use crate::sys::process::set_variable;
+use afield_git::repository::{
+    ACROSS_VARIABLE, CEILINGS_VARIABLE, GitVariables, is_boundary, is_top, top_above,
+};
 
 /// Sets the variables for a job. The user's choice of the first stays, and so do the user's ceilings.
 pub fn cross_mount_points(resources: &NodeResources) {

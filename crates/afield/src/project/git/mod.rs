@@ -3,10 +3,7 @@
 //! Neither tool is ever run; [`afield_git`] says why.
 
 mod discovery;
-mod jujutsu;
-mod tracked;
 
 pub use afield_git::repository::GitVariables;
-use afield_git::{GitError, at, index, malformed, repository};
+pub use afield_git::tracked::tracked_in;
 pub use discovery::cross_mount_points;
-pub use tracked::{Tracked, tracked_in};

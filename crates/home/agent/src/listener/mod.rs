@@ -40,6 +40,7 @@ use crate::process::advice::Adviser;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::{Supervisor, SupervisorOptions};
+use crate::session::export::seeds::SeedError;
 use crate::session::{Session, start};
 use crate::stats::now_ms;
 use crate::threads::small_thread;
@@ -559,6 +560,15 @@ impl Listener {
                 let supervisor = jailer
                     .clone()
                     .or_else(|| self.migrator.supervisors.get(request.supervisor?));
+                if supervisor.is_none() {
+                    // A client that has gone fails the next message too.
+                    let say = |text| drop(tell(ToDeputy::Notice(text)));
+                    match session.export.seed_volumes(&request, state, &say) {
+                        Ok(()) => {}
+                        Err(SeedError::UnknownBuilds) => return tell(ToDeputy::NeedsBuildDirectories),
+                        Err(error) => return refuse(error.to_string()),
+                    }
+                }
                 if request.supervisor.is_none() {
                     self.migrator.firsts.insert(pid, request.allows_lost_workers);
                 }
@@ -612,6 +622,9 @@ impl Listener {
                     tracing::warn!("shell {pid} gets no warning of other projects: {error}");
                 }
                 job.recovery.record_in(journal);
+                if let Err(error) = session.export.send_placeholders(&job, &request, state) {
+                    return refuse(error.to_string());
+                }
                 job.plan_copies(&request, &self.connections.options.state);
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.link.welcome().cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.

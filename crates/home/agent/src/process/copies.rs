@@ -1,5 +1,6 @@
 //! The state of a job whose volumes' files are copied home when it ends.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -63,14 +64,20 @@ impl Copies {
     }
 }
 
+/// Returns whether a job really has a volume at `target`.
+pub(crate) fn has_volume(request: &RunRequest, target: &OsStr) -> bool {
+    let mut directories = request.view.resources.directories.iter();
+    directories.any(|it| it.source.is_none() && it.target == target)
+}
+
+pub(crate) fn selections_of(request: &RunRequest) -> impl Iterator<Item = &Selection> {
+    let is_valid = |selection: &&Selection| selection.is_automatic && has_volume(request, &selection.target);
+    request.copies.iter().filter(is_valid)
+}
+
 impl Job {
-    /// Accepts the request's selections for the volumes that the job really has.
+    /// Accepts the request's selections for the volumes that the job really has. Its tracked files may have to be copied too.
     pub(crate) fn plan_copies(&self, request: &RunRequest, state: &Path) {
-        let is_in_volume = |selection: &&Selection| {
-            let mut directories = request.view.resources.directories.iter();
-            selection.is_automatic
-                && directories.any(|it| it.source.is_none() && it.target == selection.target)
-        };
         let with_project = |selection: &Selection| {
             let project = Path::new(&selection.target)
                 .ancestors()
@@ -80,14 +87,8 @@ impl Job {
         };
 
         // The request of a spread job's program may come from a restricted node's code.
-        let selections = Vec::from_iter(
-            request
-                .copies
-                .iter()
-                .filter(is_in_volume)
-                .filter_map(with_project),
-        );
-        if selections.is_empty() || self.supervisor.is_some() {
+        let selections = Vec::from_iter(selections_of(request).filter_map(with_project));
+        if selections.is_empty() && self.tracked.get().is_none() || self.supervisor.is_some() {
             return;
         }
         let (sender, listings) = sync_channel(selections.len());

@@ -76,6 +76,8 @@ pub struct Job {
     pub(crate) server_use: OnceLock<ServerUse>,
     /// Set if files of its volumes are copied home when it ends.
     pub(crate) copies: OnceLock<Copies>,
+    /// Set if git must find its tracked files in the job's volumes.
+    pub(crate) tracked: OnceLock<super::tracked::TrackedFiles>,
 }
 
 /// Shows a message for a job whose first process has moved home, and keeps that process from exiting with 0. Returns false
@@ -133,6 +135,7 @@ impl Job {
             has_mapping_warning: AtomicBool::new(false),
             server_use: OnceLock::new(),
             copies: OnceLock::new(),
+            tracked: OnceLock::new(),
         })
     }
 

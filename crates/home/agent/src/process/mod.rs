@@ -20,4 +20,5 @@ pub(crate) mod shell;
 pub(crate) mod status;
 pub(crate) mod supervisor;
 pub(crate) mod tenant;
+pub(crate) mod tracked;
 pub(crate) mod undo;

@@ -238,6 +238,7 @@ fn request(program: &str) -> RunRequest {
         allows_lost_workers: false,
         holdings: None,
         copies: Vec::new(),
+        project_volumes: None,
         needs_clock: false,
         wants_advice: false,
         remedies: None,

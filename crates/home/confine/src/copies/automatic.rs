@@ -12,7 +12,6 @@
 //! | a build's output from `--copy`, once a file for the editor has changed | 1, and so the oldest of all |
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use afield_link::copies::{Listing, Selection};
@@ -21,6 +20,7 @@ use afield_text::{printable, shell_word};
 use rustix::fs::{AtFlags, unlinkat};
 
 use super::changes::Changes;
+use super::kept::keep;
 use super::kinds::{is_build_output, is_for_editor};
 use super::listing::{Checked, Entries};
 use super::record::{Copies, Locked, OLDEST, Time, Version, now};
@@ -114,7 +114,7 @@ impl<'a> Update<'a> {
 
         self.note(&mut changes)?;
         if !changes.files.is_empty() {
-            self.apply(&mut stage, &listing.with_directories(&changes.files), &changes)?;
+            self.apply(&mut stage, listing, &changes)?;
         }
         self.problems(listing, changes.skipped)
     }
@@ -138,10 +138,9 @@ impl<'a> Update<'a> {
                 .push(vanished(self.volume, self.home.node, &changes.vanished));
         }
         for member in &changes.vanished {
-            changes
-                .copies
-                .entry(member.clone())
-                .and_modify(|copy| copy.has_vanished = true);
+            if let Some(copy) = changes.copies.get_mut(member) {
+                (copy.node, copy.has_vanished) = (Some(self.home.node.into()), true);
+            }
         }
 
         if changes.has_news || !changes.vanished.is_empty() {
@@ -185,7 +184,7 @@ impl<'a> Update<'a> {
                 && let Some(entry) = listing.entries.get(member)
                 && let Ok(status) = volume.join(member).symlink_metadata()
             {
-                outdated.push(Version::new(entry, node, &status));
+                outdated.push(Version::new(entry, node, listing.volume, &status));
             }
         }
         // An unchanged record is not written, whichever node has the job.
@@ -197,19 +196,15 @@ impl<'a> Update<'a> {
     fn fetch(&self, entries: &mut Entries) -> Result<(Stage<'a>, Skipped), CopyError> {
         self.home.check_grants(self.volume, entries)?;
 
-        // An agent that was killed has left its stage.
-        let directory = self.locked.scratch_path();
-        let mut stage = existing(fs::remove_dir_all(&directory))
-            .and_then(|_| Stage::new(self.home, self.volume, directory.clone()))
-            .map_err(|error| at(self.volume)(Cause::State(directory, error)))?;
-
+        let mut stage = Stage::under_lock(self.home, self.volume, &self.locked)?;
         let mut skipped = Skipped::new();
         stage.fetch(self.source, entries, &mut skipped)?;
         Ok((stage, skipped))
     }
 
-    /// Changes home's directory. `entries` are the staged files and their directories.
-    fn apply(&mut self, stage: &mut Stage, entries: &Entries, changes: &Changes) -> Result<(), CopyError> {
+    /// Changes home's directory.
+    fn apply(&mut self, stage: &mut Stage, listing: &Checked, changes: &Changes) -> Result<(), CopyError> {
+        let entries = &listing.with_directories(&changes.files);
         let (volume, copies) = (self.volume, &changes.copies);
         let is_untouched = |member: &Path| copies.get(member).is_some_and(|copy| copy.is_untouched(volume));
         let is_replaced = |(_, database): &&(PathBuf, PathBuf)| entries.contains_key(database);
@@ -217,6 +212,18 @@ impl<'a> Update<'a> {
         for journal in &journals {
             self.home.check_grant(&volume.join(journal), false)?;
         }
+
+        // A volume from a disk's snapshot has its identity, but older files.
+        let is_irreplaceable = |member: &Path| {
+            let is_older = |copy: &Version| {
+                (entries.get(member)).is_some_and(|it| Some(it.stamp.modified) < copy.source_modified)
+            };
+            let copy = copies
+                .get(member)
+                .filter(|_| !is_for_editor(member) && !member.ends_with(IGNORE_FILE));
+            copy.is_some_and(|copy| !copy.is_from(listing.volume) || is_older(copy))
+        };
+        let to_keep = stage.endangered(&journals, is_irreplaceable);
 
         let is_new = |member: &Path| !changes.same_contents.contains(member);
         let has_headers = changes.files.keys().any(|it| is_for_editor(it) && is_new(it));
@@ -238,7 +245,7 @@ impl<'a> Update<'a> {
         // A version with a new mode has the size and time of the former one, so it is recorded only once it is in place.
         let staged = changes.files.values().zip(stage.files.values());
         let (new, with_new_mode): (Vec<_>, Vec<_>) = staged
-            .map(|(entry, file)| Version::new(entry, self.home.node, &file.status))
+            .map(|(entry, file)| Version::new(entry, self.home.node, listing.volume, &file.status))
             .partition(|version| is_new(version.path.as_ref()));
         let aged = to_age.iter().map(|&copy| Version {
             modified: OLDEST,
@@ -253,6 +260,7 @@ impl<'a> Update<'a> {
         for copy in to_age.into_iter().filter(|copy| copy.is_untouched(volume)) {
             set_time(&place(volume, &copy.path), OLDEST)?;
         }
+        keep(self.home, volume, &to_keep, self.notices)?;
         // Beside a newer database, SQLite would read old rows from a journal.
         for journal in journals.into_iter().filter(|journal| is_untouched(journal)) {
             remove(&volume.join(journal))?;
@@ -315,7 +323,7 @@ fn set_time(path: &Path, time: Time) -> Result<(), CopyError> {
     existing(set).map(drop).map_err(at(path))
 }
 
-fn remove(path: &Path) -> Result<(), CopyError> {
+pub(super) fn remove(path: &Path) -> Result<(), CopyError> {
     let removed = no_follow::parent(path)
         .and_then(|(directory, name)| Ok(unlinkat(directory, name, AtFlags::empty())?));
     existing(removed).map(drop).map_err(at(path))

@@ -1,13 +1,13 @@
 //! Decides what an automatic copy changes at home. It changes nothing itself.
 //!
 //! A database and its journals are one *family*, which is compared and replaced as a whole. Any other file is a family of its own.
-//! Versions from two nodes are ordered by their modification times, and so by two clocks. A node is known by its name.
+//! Versions from two volumes are ordered by their modification times, and so by two clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use afield_link::copies::{Entry, EntryKind, Selection};
+use afield_link::copies::{Entry, EntryKind, Selection, VolumeIdentity};
 use afield_patterns::family_of;
 use afield_text::shell_word;
 
@@ -46,6 +46,7 @@ impl Changes {
         let mut comparison = Comparison {
             volume: record.directory(),
             node,
+            identity: listing.volume,
             obstacles: Obstacles::new(record.directory()),
             changes: Self {
                 copies: record.copies(),
@@ -90,6 +91,7 @@ impl Changes {
 struct Comparison<'a> {
     volume: &'a Path,
     node: &'a str,
+    identity: Option<VolumeIdentity>,
     obstacles: Obstacles<'a>,
     changes: Changes,
 }
@@ -150,7 +152,7 @@ impl Comparison<'_> {
                         .filter_map(|journal| self.changes.copies.get(journal)),
                 )
                 .any(|copy| {
-                    copy.node.as_deref() != Some(self.node) && Some(copy.written(self.volume)) > newest
+                    !copy.belongs_to(self.node, self.identity) && Some(copy.written(self.volume)) > newest
                 });
 
         let is_same = is_same && !needs_date;
@@ -195,7 +197,7 @@ impl Comparison<'_> {
         let changes = &mut self.changes;
         let is_gone = |(member, copy): &(&PathBuf, &Version)| {
             !copy.has_vanished
-                && copy.node.as_deref().is_none_or(|node| node == self.node)
+                && (copy.node.is_none() || copy.belongs_to(self.node, self.identity))
                 && listing.entries.get(*member).and_then(digest_of).is_none()
                 && !member.ancestors().any(|above| listing.unreadable.contains_key(above))
                 && !changes.journals.iter().any(|(journal, _)| journal == *member)
@@ -232,7 +234,7 @@ impl Comparison<'_> {
         );
     }
 
-    /// Notes that home's copy has the contents of this node's file. It belongs to the node that wrote them last.
+    /// Notes that home's copy has the contents of this volume's file. It belongs to the volume that wrote them last.
     fn confirm(&mut self, entry: &Entry, is_older: bool) {
         let Some(copy) = self.changes.copies.get_mut(Path::new(&entry.path)) else {
             return;
@@ -240,8 +242,11 @@ impl Comparison<'_> {
 
         let former = copy.clone();
         copy.digest = digest_of(entry);
+        if copy.volume.is_none() && copy.belongs_to(self.node, None) {
+            copy.origin = copy.origin.or(self.identity);
+        }
         if !is_older || copy.node.is_none() {
-            copy.node = Some(self.node.into());
+            (copy.node, copy.volume) = (Some(self.node.into()), self.identity);
             copy.source_modified = copy.source_modified.max(Some(entry.stamp.modified));
             copy.source_mode = copy.source_mode.or(Some(entry.mode));
             copy.has_vanished = false;

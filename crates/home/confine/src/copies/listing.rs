@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use afield_link::contents::Hash;
 use afield_link::copies::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest, Entry, EntryKind, Listing, Selection,
-    Stamp,
+    Stamp, VolumeIdentity,
 };
 use afield_link::wire::presentable;
 use afield_patterns::{Effect, IGNORE_FILE, Patterns, Position, database_of};
@@ -32,6 +32,7 @@ pub(super) struct Checked {
     pub unreadable: BTreeMap<PathBuf, String>,
     /// Whether each pattern matches anything.
     pub are_matched: Vec<bool>,
+    pub volume: Option<VolumeIdentity>,
     last: Option<PathBuf>,
     memory_bytes: usize,
 }
@@ -67,6 +68,7 @@ impl Checked {
             return Err(Cause::Protocol);
         }
 
+        self.volume = part.volume;
         let patterns = patterns_of(selection);
         self.are_matched.resize(selection.patterns.len(), false);
 
@@ -188,7 +190,7 @@ pub(super) fn selects(patterns: &Patterns, path: &Path) -> bool {
 }
 
 /// Returns whether a path is empty, or consists of names with one slash between them.
-fn is_plain(path: &Path) -> bool {
+pub(super) fn is_plain(path: &Path) -> bool {
     let bytes = path.as_os_str().as_bytes();
     let is_name = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
     bytes.is_empty()

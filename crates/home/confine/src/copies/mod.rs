@@ -6,20 +6,28 @@
 //! | Home decides which it wants, and checks that they may go there. | `requested`, `automatic` with `changes`, `kinds`, `obstacles` |
 //! | It reads them into a private directory, under numbers. The node leaves out those that a job is writing. | `stage` |
 //! | It notes them as its own, to tell them from the user's files later. | `record`, `survey` |
+//! | It moves aside the results of other volumes that they would replace. | `kept` |
 //! | It renames them into place, and follows no link on the way. No file is ever half written. | `stage` |
+//!
+//! Files also go the other way (`sending`): a new volume starts with home's results (`seeds`), and git must find the files that it
+//! tracks on both sides (`tracked`).
 //!
 //! A restricted node can change the working tree meanwhile, so its files are staged in afield's state directory, which no grant
 //! covers. Each must be one that a job could create itself.
 
 mod automatic;
 mod changes;
+mod kept;
 mod kinds;
 mod listing;
 mod obstacles;
 mod record;
 mod requested;
+mod seeds;
+mod sending;
 mod stage;
 mod survey;
+mod tracked;
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -35,7 +43,9 @@ use afield_view::{Access, Guard};
 use self::listing::Entries;
 pub use automatic::copy_changes;
 pub use requested::{Copied, Outcome, copy_requested};
+pub use seeds::{has_seeds, seed, withhold_results};
 pub use survey::{Cleaning, has_other_files, is_copy, note_directory};
+pub use tracked::{Members, exchange_tracked, has_changed, send_tracked};
 
 /// Sends a request to the node, and waits for its reply.
 pub type Source<'a> = &'a dyn Fn(CopyRequest) -> Result<CopyReply, Cause>;
@@ -86,8 +96,10 @@ pub enum Cause {
     OtherKind,
     #[error("home's file is newer: replace it with --force")]
     Newer,
-    #[error("a job is writing it: copy it again once the job has closed it")]
+    #[error("a job is writing it: copy it again once the job has closed it, or add --force if it is a log")]
     Busy,
+    #[error("it has changed at home during the transfer: try again")]
+    ChangedAtHome,
     #[error(
         "a program at home has it open for writing, and would lose what it writes: end that program, and copy the file again"
     )]

@@ -30,10 +30,15 @@
 //! | `bytes`, `modified` | the copy's size, and its time as `[seconds, nanoseconds]` |
 //! | `digest` | the 32 bytes of the contents' BLAKE3 hash, or `null` if only `--copy` has selected the file |
 //! | `node` | the name of the node that had the file, or `null` if that is unknown or the project has been renamed |
+//! | `volume` | the identity of the volume that had it, as a number, or `null` likewise |
+//! | `origin` | that of the volume from which it was copied, or `null` if unknown |
 //! | `source_modified`, `source_mode` | the file's time and permission bits in the volume, or `null` if unknown |
-//! | `has_vanished` | whether no job has to say that the volume lacks the file |
+//! | `has_vanished` | whether no job has to say that the volume lacks the file. With a `node`, no new volume gets the file |
+//! | `removed_on` | the names of the nodes on which the user has removed the volume since the file was copied |
 //!
 //! The next automatic copy dates the editor's files 2 + `generation` seconds after the epoch.
+//!
+//! 0.7.0 writes version 2 without `volume`, `origin` and `removed_on`, and ignores them.
 //!
 //! Version 1 lacks `identity`, `outdated`, and the fields of a file after `digest`. The next copy rewrites it as
 //! version 2. The time of such a file's arrival, its `ctime`, then stands in for `source_modified`.
@@ -48,7 +53,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use afield_link::contents::Hash;
-use afield_link::copies::Entry;
+use afield_link::copies::{Entry, VolumeIdentity};
 use afield_linux::atomic_file::{self, Options, TemporaryName};
 use serde::{Deserialize, Serialize};
 
@@ -91,26 +96,54 @@ pub(super) struct Version {
     pub digest: Option<Hash>,
     /// The node whose volume for this directory had the file.
     pub node: Option<String>,
+    /// That volume. It changes when another turns out to have the same contents, or is seeded with them.
+    pub volume: Option<VolumeIdentity>,
+    /// The volume that has delivered the file, and may replace it.
+    pub origin: Option<VolumeIdentity>,
     pub source_modified: Option<Time>,
     pub source_mode: Option<u32>,
     /// Whether a job has said that the volume no longer has the file.
     #[serde(default)]
     pub has_vanished: bool,
+    /// The nodes on which the user has removed the volume since.
+    #[serde(default)]
+    pub removed_on: Vec<String>,
 }
 
 impl Version {
     /// Describes home's file with this `status` as a copy of `source`.
-    pub fn new(source: &Entry, node: &str, status: &Metadata) -> Self {
+    pub fn new(source: &Entry, node: &str, volume: Option<VolumeIdentity>, status: &Metadata) -> Self {
         Self {
             path: source.path.clone(),
             bytes: status.len(),
             modified: (status.mtime(), status.mtime_nsec()),
             digest: digest_of(source),
             node: Some(node.into()),
+            volume,
+            origin: volume,
             source_modified: Some(source.stamp.modified),
             source_mode: Some(source.mode),
             has_vanished: false,
+            removed_on: Vec::new(),
         }
+    }
+
+    /// Returns whether this `volume` on `node` is the last that was known to have the file. Older records have only the name.
+    pub fn belongs_to(&self, node: &str, volume: Option<VolumeIdentity>) -> bool {
+        match self.volume {
+            Some(_) => self.volume == volume,
+            None => self.node.as_deref() == Some(node),
+        }
+    }
+
+    /// Returns whether the file is known to have come from `volume`.
+    pub fn is_from(&self, volume: Option<VolumeIdentity>) -> bool {
+        volume.is_some() && self.origin == volume
+    }
+
+    /// Returns whether a job has removed the file from its volume.
+    pub fn is_withdrawn(&self) -> bool {
+        self.has_vanished && self.node.is_some()
     }
 
     pub fn describes(&self, status: &Metadata) -> bool {
@@ -279,8 +312,10 @@ impl Record {
         };
         // The directory's new path has other volumes, from which the files have not vanished.
         let inherited = |file: &Version| Version {
-            node: None,
+            node: file.node.clone().filter(|_| file.has_vanished),
+            volume: None,
             has_vanished: true,
+            removed_on: Vec::new(),
             ..file.clone()
         };
         other.files.iter().filter(has_moved).map(inherited).collect()

@@ -9,11 +9,13 @@ use std::collections::BTreeSet;
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use afield_link::copies::{Entry, EntryKind, Selection};
+use afield_link::copies::{Entry, EntryKind, Selection, VolumeIdentity};
+use afield_text::{printable, shell_word};
 use afield_view::notice_history::NoticeHistory;
 
+use super::kept::keep;
 use super::kinds::is_for_editor;
 use super::listing::{Checked, Entries};
 use super::obstacles::{Obstacles, check_writable, nearest_existing};
@@ -34,6 +36,8 @@ pub struct Outcome {
     pub skipped: Vec<CopyError>,
     /// Why copies could not be recorded. They then count as the user's files.
     pub unrecorded: Vec<Cause>,
+    /// The messages about files that were moved aside, or are still growing.
+    pub notices: Vec<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -42,15 +46,16 @@ pub struct Copied {
     pub bytes: u64,
 }
 
+/// If it `is_forced`, newer files at home are replaced, and growing ones are copied as far as they go.
 pub fn copy_requested(
     home: Destination,
     source: Source,
     selections: &[Selection],
-    replaces_newer: bool,
+    is_forced: bool,
 ) -> Result<Outcome, CopyError> {
     let mut plans = Vec::new();
     for selection in selections {
-        let mut plan = Plan::new(home, source, selection, replaces_newer)?;
+        let mut plan = Plan::new(home, source, selection, is_forced)?;
         plan.check()?;
         plans.push(plan);
     }
@@ -58,6 +63,7 @@ pub fn copy_requested(
     let mut stages = Vec::new();
     for plan in &mut plans {
         let mut stage = new_stage(home, plan.volume).map_err(at(plan.volume))?;
+        stage.accepts_growing = is_forced;
         stage.fetch(source, &mut plan.entries, &mut plan.skipped)?;
         stages.push(stage);
     }
@@ -68,13 +74,20 @@ pub fn copy_requested(
     for (plan, mut stage) in plans.into_iter().zip(stages) {
         stage.files.retain(|member, _| plan.entries.contains_key(member));
         date_results(&plan, &mut stage)?;
+        let to_keep = endangered(&plan, &stage);
         let recorded = record(&plan, &stage);
+        keep(home, plan.volume, &to_keep, &mut outcome.notices)?;
         stage.install(&plan.entries, |_| true)?;
         let saved = recorded.and_then(|mut locked| locked.save());
         outcome.unrecorded.extend(saved.err());
         // The next job can then tell whether the directory has been cleaned. This user knows that the volume has files.
         note_directory(plan.volume, home.node, &NoticeHistory::new(home.state));
 
+        for member in stage.growing.iter().filter(|it| stage.files.contains_key(*it)) {
+            let path = shell_word(&plan.volume.join(member));
+            let text = format!("a job is still writing {path}, so home has only what it has written so far");
+            outcome.notices.push(printable(&text));
+        }
         let sizes = stage.files.values().map(|file| file.status.len());
         outcome.copied.push(Copied {
             files: stage.files.len() as u64,
@@ -112,6 +125,18 @@ fn date_results(plan: &Plan, stage: &mut Stage) -> Result<(), CopyError> {
     stage.set_times(|member| results.contains(member).then_some(now))
 }
 
+/// Returns home's files that must outlast the copy: the results of `copy` in `afield.toml` from other volumes, and those that a
+/// half-written file would replace. A log only continues its earlier copy.
+fn endangered(plan: &Plan, stage: &Stage) -> BTreeSet<PathBuf> {
+    let copies = Record::peek(plan.volume, plan.home.state).copies();
+    stage.endangered(&[], |member| match stage.growing.contains(member) {
+        true => !stage.continues(member),
+        false => copies.get(member).is_some_and(|copy| {
+            copy.digest.is_some() && !is_for_editor(member) && !copy.is_from(plan.identity)
+        }),
+    })
+}
+
 /// Notes the staged files as afield's. No automatic copy runs until the result is dropped.
 fn record(plan: &Plan, stage: &Stage) -> Result<Locked, Cause> {
     let mut locked = Locked::open(plan.volume, plan.home.state)?;
@@ -129,6 +154,7 @@ fn record(plan: &Plan, stage: &Stage) -> Result<Locked, Cause> {
         Some(Version::new(
             plan.entries.get(member)?,
             plan.home.node,
+            plan.identity,
             &file.status,
         ))
     });
@@ -141,6 +167,7 @@ fn record(plan: &Plan, stage: &Stage) -> Result<Locked, Cause> {
 struct Plan<'a> {
     home: Destination<'a>,
     volume: &'a Path,
+    identity: Option<VolumeIdentity>,
     entries: Entries,
     skipped: Skipped,
     replaces_newer: bool,
@@ -174,6 +201,7 @@ impl<'a> Plan<'a> {
         Ok(Self {
             home,
             volume,
+            identity: listing.volume,
             skipped: listing.skipped(),
             entries: listing.entries,
             replaces_newer,

@@ -3,7 +3,7 @@
 //! `SIGKILL` leaves that directory, `.afield-copy-*`, in or above the volume's path, or in the state directory for a
 //! restricted node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
@@ -21,8 +21,8 @@ use rustix::io::Errno;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::listing::Entries;
-use super::record::Time;
-use super::{Cause, CopyError, Destination, Source, at, place};
+use super::record::{Locked, Time};
+use super::{Cause, CopyError, Destination, Source, at, existing, place};
 use crate::no_follow;
 
 /// The start of the names of afield's temporary files beside the user's.
@@ -36,18 +36,22 @@ pub(super) type Skipped = BTreeMap<PathBuf, Cause>;
 
 /// A complete file that has yet to get its name.
 pub(super) struct Staged {
-    path: PathBuf,
+    pub path: PathBuf,
     pub status: Metadata,
 }
 
 pub(super) struct Stage<'a> {
     home: Destination<'a>,
-    volume: &'a Path,
+    pub volume: &'a Path,
     directory: PathBuf,
     /// The name of a file while it is copied into its directory, where a rename will not do.
     draft: String,
     /// By their paths in the volume.
     pub files: BTreeMap<PathBuf, Staged>,
+    /// Whether the beginning of a file that a job is appending to will do.
+    pub accepts_growing: bool,
+    /// The files of which it has only that.
+    pub growing: BTreeSet<PathBuf>,
 }
 
 pub(super) fn draft_name() -> io::Result<String> {
@@ -85,7 +89,18 @@ impl<'a> Stage<'a> {
             directory,
             draft,
             files: BTreeMap::new(),
+            accepts_growing: false,
+            growing: BTreeSet::new(),
         })
+    }
+
+    /// Creates the stage that only the holder of a record's lock uses.
+    pub fn under_lock(home: Destination<'a>, volume: &'a Path, locked: &Locked) -> Result<Self, CopyError> {
+        // An agent that was killed has left its stage.
+        let directory = locked.scratch_path();
+        existing(fs::remove_dir_all(&directory))
+            .and_then(|_| Self::new(home, volume, directory.clone()))
+            .map_err(|error| at(volume)(Cause::State(directory, error)))
     }
 
     /// Stages all of `entries` but the directories, and moves to `skipped` those that the node cannot deliver. A file gets
@@ -127,6 +142,9 @@ impl<'a> Stage<'a> {
                         );
                         continue;
                     }
+                    if self.growing.contains(Path::new(&original.path)) {
+                        self.growing.insert(member.into());
+                    }
                     fs::hard_link(its, path)
                 }
                 (EntryKind::File { .. }, _) => Ok(()),
@@ -149,7 +167,7 @@ impl<'a> Stage<'a> {
 
     /// Writes the data of each entry to its path.
     fn read(
-        &self,
+        &mut self,
         source: Source,
         mut wanted: &[(&Entry, &Path)],
         skipped: &mut Skipped,
@@ -167,6 +185,7 @@ impl<'a> Stage<'a> {
                     .map(|(entry, _)| (entry.path.clone(), entry.stamp))
                     .collect(),
                 offset: position,
+                reads_growing: self.accepts_growing,
             };
             let parts = match source(request)? {
                 CopyReply::Parts(parts) if !parts.is_empty() => parts,
@@ -187,6 +206,11 @@ impl<'a> Stage<'a> {
                         continue;
                     }
                     Part::End => file.set_len(entry.stamp.bytes)?,
+                    Part::Growing if self.accepts_growing => {
+                        file.set_len(entry.stamp.bytes)?;
+                        self.growing.insert(entry.path.clone().into());
+                    }
+                    Part::Growing => return Err(Cause::Protocol),
                     Part::Busy => _ = skipped.insert(entry.path.clone().into(), Cause::Busy),
                     Part::Failed(why) => {
                         _ = skipped.insert(entry.path.clone().into(), Cause::Node(presentable(&why)))

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use afield_view::notice_history::NoticeHistory;
 use afield_view::volumes::hidden_directory;
 
+use super::kept::KEPT;
 use super::kinds::is_editor_cache;
 use super::record::{Record, Version};
 use super::stage::DRAFT_PREFIX;
@@ -73,7 +74,8 @@ pub(super) fn find_other(
         for entry in existing(path.read_dir())?.into_iter().flatten() {
             let name = entry?.file_name();
             let inner = member.join(&name);
-            if !is_editor_cache(&inner) && !name.as_bytes().starts_with(DRAFT_PREFIX.as_bytes()) {
+            let is_afields = inner == Path::new(KEPT) || name.as_bytes().starts_with(DRAFT_PREFIX.as_bytes());
+            if !is_editor_cache(&inner) && !is_afields {
                 pending.push(inner);
             }
 

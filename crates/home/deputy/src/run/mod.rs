@@ -71,6 +71,8 @@ pub struct Job {
     pub holdings: Option<afield_proto::messages::Holdings>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
+    /// Set if its project's file gives it volumes.
+    pub project_volumes: Option<afield_proto::messages::ProjectVolumes>,
     /// Whether the job must not start if the node's clock is too far ahead.
     pub needs_clock: bool,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
@@ -99,6 +101,8 @@ pub enum AlternativeStart {
     Requeue,
     /// Start the job without [`Job::needs_clock`], or not at all. Holds the message about the node's clock.
     ClockAhead(String),
+    /// Start the job with the build directories in [`Job::project_volumes`].
+    WithBuildDirectories,
 }
 
 /// Why a job was not started.
@@ -472,6 +476,7 @@ impl Attempt<'_> {
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
             copies: self.job.copies.clone(),
+            project_volumes: self.job.project_volumes.clone(),
             needs_clock: self.job.needs_clock,
             wants_advice: self.job.wants_advice,
             remedies: self.job.remedies.clone(),
@@ -529,6 +534,9 @@ impl Attempt<'_> {
             ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
             ToDeputy::DeviceBusy(why) => return Err(RunError::DeviceBusy(why)),
             ToDeputy::ClockAhead(why) => return Err(RunError::Instead(AlternativeStart::ClockAhead(why))),
+            ToDeputy::NeedsBuildDirectories => {
+                return Err(RunError::Instead(AlternativeStart::WithBuildDirectories));
+            }
             ToDeputy::NeedsPrompt(why) => return Err(RunError::NeedsPrompt(why)),
             _ => return Err(RunError::Answer),
         };
@@ -601,7 +609,7 @@ impl Attempt<'_> {
         let loss = RootDeputySetup {
             may_buffer: true,
             is_contained: self.job.containment.is_some(),
-            has_copies: !self.job.copies.is_empty(),
+            has_copies: self.job.project_volumes.is_some(),
             channel,
             incoming,
             inventory: std::mem::take(&mut snapshot.inventory),

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::deputy::{FromDeputy, LockRecord, LockRequest, LossCause, Lost, RestoreSpec, ToDeputy};
 pub use self::requests::{
-    Answer, Holdings, ProjectSettings, Recovery, Remedies, Request, Retirement, RunRequest, SANDBOXES_MAX,
+    Answer, Holdings, ProjectSettings, ProjectVolumes, Recovery, Remedies, Request, Retirement, RunRequest,
+    SANDBOXES_MAX,
 };
 pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage, ToSupervisor};
 

@@ -202,6 +202,8 @@ pub struct RunRequest {
     pub holdings: Option<Holdings>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
+    /// Set if its project's file gives it volumes.
+    pub project_volumes: Option<ProjectVolumes>,
     /// Whether the job must not start if the node's clock is too far ahead.
     pub needs_clock: bool,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
@@ -216,6 +218,18 @@ pub struct RunRequest {
     pub spawn: Spawn,
     /// The current state of the job's standard descriptors.
     pub states: Vec<afield_link::wire::InitialState>,
+}
+
+/// The volumes that a job has because of its project's file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ProjectVolumes {
+    /// The project's directory.
+    pub root: OsString,
+    /// Those in which git must find its tracked files.
+    pub targets: Vec<OsString>,
+    /// The build directories among the volumes with copies. The search is slow, so it is made only once the agent
+    /// [needs them](super::ToDeputy::NeedsBuildDirectories).
+    pub builds: Option<Vec<OsString>>,
 }
 
 /// The settings with which a job [holds files](afield_link::deferred).

@@ -78,7 +78,10 @@ impl Volumes {
             {
                 Err(VolumeError::NotEmpty)
             }
-            renamed => renamed.and_then(|()| forget(&old)).map_err(at(&old)),
+            renamed => renamed
+                .and_then(|()| super::identity::transfer(&old, &new))
+                .and_then(|()| forget(&old))
+                .map_err(at(&old)),
         }
     }
 }

@@ -6,6 +6,8 @@
 //! A link stands for its file if a pattern matches the link itself, and in an automatic selection. It stands for its
 //! directory only if a pattern spells it out, so no search runs in a circle. A database's journals are listed with it, but
 //! not with a link to it. A `.gitignore` that covers its whole directory is listed too, unless a pattern excludes it by name.
+//!
+//! A file that is open for writing is read only on request, only while it grows or stays the same, and never if it seems to be a database.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
@@ -19,12 +21,12 @@ use afield_link::copies::{
     AUTOMATIC_BYTES_MAX, AUTOMATIC_FILES_MAX, CopyReply, CopyRequest, Entry, EntryKind, Listing, Part,
     READ_FILES_MAX, Selection, Stamp,
 };
-use afield_patterns::{Effect, IGNORE_FILE, Patterns, Position, database_of, ignores_everything};
+use afield_patterns::{Effect, IGNORE_FILE, JOURNALS, Patterns, Position, database_of, ignores_everything};
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom, openat2, seek};
 use rustix::io::Errno;
 
 use super::writers::Writers;
-use super::{DATA, VolumeError, Volumes, at, read_record, share};
+use super::{DATA, VolumeError, Volumes, at, identity, read_record, share};
 use crate::describe;
 
 /// The size at which a reply is full. It must fit in a frame.
@@ -35,6 +37,9 @@ const OVERHEAD_BYTES: u64 = 512;
 
 /// The part of a `.gitignore` that is examined.
 const IGNORE_BYTES_MAX: u64 = 4096;
+
+/// The offsets and signatures of SQLite's and DuckDB's files.
+const DATABASES: [(usize, &[u8]); 2] = [(0, b"SQLite format 3\0"), (8, b"DUCK")];
 
 /// As in Linux.
 const LINKS_MAX: usize = 40;
@@ -49,7 +54,9 @@ impl Volumes {
                 target,
                 files,
                 offset,
-            } => CopyReply::Parts(self.reader(target.as_ref())?.read(files, *offset)),
+                reads_growing,
+            } => CopyReply::Parts(self.reader(target.as_ref())?.read(files, *offset, *reads_growing)),
+            CopyRequest::Write(delivery) => self.write(delivery)?,
         })
     }
 
@@ -70,10 +77,21 @@ impl Volumes {
             patterns,
             after,
         };
-        Ok(search.run())
+        let volume = identity::of(&self.folder(reader.target))
+            .inspect_err(|error| tracing::warn!("a volume has no identity: {error}"));
+        Ok(Listing {
+            volume: volume.ok(),
+            ..search.run()
+        })
     }
 
     fn reader<'a>(&self, target: &'a Path) -> Result<Reader<'a>, VolumeError> {
+        let (top, _record) = self.hold(target)?;
+        Ok(Reader { target, top, _record })
+    }
+
+    /// Opens the files of an existing volume. Also returns its record, whose lock keeps it from being removed.
+    pub(super) fn hold(&self, target: &Path) -> Result<(File, File), VolumeError> {
         let folder = self.folder(target);
         if !folder.exists() {
             return Err(VolumeError::Unknown);
@@ -83,11 +101,7 @@ impl Volumes {
         if !share(&record).map_err(at(&folder))? {
             return Err(VolumeError::Removing);
         }
-        Ok(Reader {
-            target,
-            top: File::open(folder.join(DATA)).map_err(at(&folder))?,
-            _record: record,
-        })
+        Ok((File::open(folder.join(DATA)).map_err(at(&folder))?, record))
     }
 }
 
@@ -154,7 +168,7 @@ impl Reader<'_> {
         .map(File::from)
     }
 
-    fn read(&self, files: &[(OsString, Stamp)], mut offset: u64) -> Vec<Part> {
+    fn read(&self, files: &[(OsString, Stamp)], mut offset: u64, reads_growing: bool) -> Vec<Part> {
         let mut reply = Parts {
             parts: Vec::new(),
             room: REPLY_BYTES_MAX,
@@ -162,7 +176,8 @@ impl Reader<'_> {
         };
         for (path, stamp) in files.iter().take(READ_FILES_MAX) {
             let file = self.open(path.as_ref(), true);
-            let last = match file.and_then(|file| reply.add(&file, *stamp, offset)) {
+            let may_grow = |file: &File| Ok(reads_growing && !self.is_database(path.as_ref(), file)?);
+            let last = match file.and_then(|file| reply.add(&file, *stamp, offset, may_grow)) {
                 Ok(Some(last)) => last,
                 Ok(None) => break,
                 Err(error) if error.kind() == ErrorKind::NotFound => Part::Busy,
@@ -172,6 +187,23 @@ impl Reader<'_> {
             offset = 0;
         }
         reply.parts
+    }
+
+    /// Returns whether the open `file` at `path` is a database or a journal, of which a part would be of no use.
+    fn is_database(&self, path: &Path, file: &File) -> io::Result<bool> {
+        let has_journal = JOURNALS.iter().any(|suffix| {
+            let mut journal = path.as_os_str().to_owned();
+            journal.push(suffix);
+            self.open(journal.as_ref(), false).is_ok()
+        });
+        let mut head = [0; 16];
+        let length = file.read_at(&mut head, 0)?;
+        let has_signature = DATABASES.iter().any(|(offset, signature)| {
+            head[..length]
+                .get(*offset..)
+                .is_some_and(|it| it.starts_with(signature))
+        });
+        Ok(has_journal || has_signature || database_of(path, 0).is_some())
     }
 }
 
@@ -184,13 +216,27 @@ struct Parts {
 
 impl Parts {
     /// Adds a file's data from `offset` on. Returns the part that ends it, unless the reply is full.
-    fn add(&mut self, file: &File, stamp: Stamp, mut offset: u64) -> io::Result<Option<Part>> {
-        let status = file.metadata()?;
-        if !status.is_file() || stamp_of(&status) != stamp {
+    fn add(
+        &mut self,
+        file: &File,
+        stamp: Stamp,
+        mut offset: u64,
+        may_grow: impl Fn(&File) -> io::Result<bool>,
+    ) -> io::Result<Option<Part>> {
+        if !file.metadata()?.is_file() {
             return Ok(Some(Part::Busy));
         }
         let file = File::open(pinned(file))?;
-        if self.writers.has(&file)? {
+        let ending = |writers: &Writers| {
+            let (has_writers, present) = (writers.has(&file)?, stamp_of(&file.metadata()?));
+            let has_grown = present.inode == stamp.inode && present.bytes > stamp.bytes;
+            io::Result::Ok(match present == stamp {
+                true if !has_writers => Part::End,
+                is_same if (is_same || has_grown) && may_grow(&file)? => Part::Growing,
+                _ => Part::Busy,
+            })
+        };
+        if ending(&self.writers)? == Part::Busy {
             return Ok(Some(Part::Busy));
         }
 
@@ -215,8 +261,7 @@ impl Parts {
             offset = start + length as u64;
         }
 
-        let is_busy = self.writers.has(&file)? || stamp_of(&file.metadata()?) != stamp;
-        Ok(Some(if is_busy { Part::Busy } else { Part::End }))
+        ending(&self.writers).map(Some)
     }
 }
 
@@ -327,7 +372,7 @@ impl Search<'_> {
             Ok((file, status))
         };
         let (file, status) = open(false)?;
-        if !status.is_symlink() {
+        if !status.is_symlink() || self.selection.keeps_links {
             return Ok((file, status));
         }
 

@@ -13,6 +13,9 @@ use afield_link::wire;
 
 use super::*;
 
+mod results;
+mod tracked;
+
 struct Fixture {
     top: tempfile::TempDir,
     node: &'static str,
@@ -84,6 +87,7 @@ impl Fixture {
             target: self.target.clone().into(),
             patterns: patterns.iter().map(pattern).collect(),
             is_automatic,
+            keeps_links: false,
         }
     }
 
@@ -117,7 +121,7 @@ impl Fixture {
     fn copy_from(&self, listing: &Listing, parts: &[Part]) -> Result<Outcome, CopyError> {
         let source = |request| match request {
             CopyRequest::List { .. } => Ok(CopyReply::Listing(listing.clone())),
-            CopyRequest::Read { .. } => Ok(CopyReply::Parts(parts.to_vec())),
+            _ => Ok(CopyReply::Parts(parts.to_vec())),
         };
         copy_requested(self.home(), &source, &[self.selection(&["**/*.h"], false)], true)
     }
@@ -142,6 +146,7 @@ fn listing(entries: &[(&str, EntryKind)]) -> Listing {
     Listing {
         entries: entries.iter().map(entry).collect(),
         is_complete: true,
+        volume: None,
     }
 }
 
@@ -489,14 +494,15 @@ fn another_node_removes_nothing_and_brings_nothing_older() {
     assert!(matches!(two.request("a.csv").unwrap_err().cause, Cause::Newer));
     assert_eq!(one.at_home(&["a.csv"]), "first");
 
-    assert_eq!(write(&two, "second", 300), "");
+    assert!(write(&two, "second", 300).contains("another version of a.csv"));
     assert_eq!(write(&one, "second", 500), "");
     assert_ne!(write(&two, "between", 400), "");
     assert_eq!(one.at_home(&["a.csv"]), "second");
 
     // A job may restore an earlier file in its own volume.
-    assert_eq!(write(&one, "restored", 50), "");
-    assert_eq!(one.at_home(&["a.csv"]), "restored");
+    assert!(write(&one, "restored", 50).contains("another version of a.csv"));
+    let versions = [".afield-kept/1/a.csv", ".afield-kept/2/a.csv", "a.csv"];
+    assert_eq!(one.at_home(&versions), "first second restored");
 }
 
 #[test]
@@ -658,7 +664,7 @@ fn copies_follow_their_project_to_another_name_and_back() {
     let update = |fixture: &Fixture, text: &str| {
         members.iter().for_each(|member| fixture.write(member, text));
         fs::write(fixture.data.join(latin1), text).unwrap();
-        assert_eq!(fixture.end_job(&["*"]), "");
+        assert!(!fixture.end_job(&["*"]).contains("cannot copy"));
         assert_eq!(fixture.at_home(&members), format!("{text} {text}"));
         assert_eq!(fs::read_to_string(fixture.target.join(latin1)).unwrap(), text);
     };
@@ -725,7 +731,11 @@ fn a_record_of_0_6_0_keeps_working() {
         for member in ["a.h", "a.csv", "model.pt"] {
             fixture.write(member, "new");
         }
-        assert_eq!(fixture.end_job(&["*"]), "");
+        assert!(
+            fixture
+                .end_job(&["*"])
+                .contains("another version of a.csv, model.pt;")
+        );
         assert_eq!(fixture.at_home(&members), "new new c2\n new");
         assert_eq!(fixture.status("a.h").mtime(), 3);
     }

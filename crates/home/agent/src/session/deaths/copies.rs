@@ -1,6 +1,6 @@
 //! Copies the files that `copy` in `afield.toml` selects, between a job's exit and its deputy's.
 //!
-//! The exit has been recorded by then, so nothing that goes wrong here changes the job's status. The copy has a thread of its
+//! The exit has been recorded by then, so nothing that goes wrong with them changes the job's status. The copy has a thread of its
 //! own, and delays no other job.
 
 use std::cell::Cell;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_confine::copies::{Cause, CopyError, Destination, copy_changes, has_other_files};
+use afield_confine::copies::{Cause, CopyError, copy_changes, has_other_files};
 use afield_link::copies::{CopyReply, CopyRequest};
 use afield_link::wire::presentable;
 use afield_proto::messages::ToDeputy;
@@ -18,6 +18,7 @@ use super::Deaths;
 use super::exits::dismiss;
 use crate::process::copies::{Copies, Listed};
 use crate::process::deputies::DeputyEntry;
+use crate::process::tracked::Occasion;
 use crate::session::error::SessionError;
 use crate::session::export::Export;
 use crate::session::guests::Guests;
@@ -103,17 +104,16 @@ impl Copier {
     }
 
     fn copy(&self, copies: &Copies, listings: &Receiver<Listed>) -> Vec<String> {
-        let home = Destination {
-            node: self.link.name(),
-            guard: self.export.guard(),
-            state: &copies.state,
-            umask: copies.umask,
-        };
+        let home = self.export.destination(&copies.state, copies.umask);
         let source = |request| self.ask(copies, request);
 
         // Another job's copies and an editor's caches are no server's outputs.
         let may_have_outputs = |directory: &Path| has_other_files(directory, &copies.state);
         let mut notices = self.deputy.job_record.closing_notices(may_have_outputs);
+        notices.extend(
+            self.export
+                .follow_tracked(&self.deputy.job_record, Occasion::Exit, &source),
+        );
         for (selection, project) in &copies.selections {
             let target = Path::new(&selection.target);
             let failure = |cause| {

@@ -9,6 +9,7 @@ use afield_view::View;
 
 use super::Export;
 use super::node_directories::Stamp;
+use super::seeds::UnseededVolumes;
 use super::unused_volumes::UnusedVolumes;
 use super::volume_projects::claims_of;
 
@@ -18,6 +19,7 @@ pub(crate) struct Loan {
     renewing: Mutex<(), rank::SessionTask>,
     state: Mutex<State>,
     pub(super) unused: UnusedVolumes,
+    pub(super) unseeded: UnseededVolumes,
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +54,7 @@ impl Loan {
             renewing: Mutex::default(),
             state: Mutex::new(State::new(view)),
             unused: UnusedVolumes::default(),
+            unseeded: UnseededVolumes::default(),
         }
     }
 

@@ -8,16 +8,22 @@ pub(crate) mod delegation;
 pub(crate) mod loan;
 mod mounts;
 pub(crate) mod node_directories;
+pub(crate) mod seeds;
+mod tracked_files;
 mod unused_volumes;
 mod volume_projects;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::mapped_files::MappedFiles;
+use afield_confine::copies::{Cause, Destination};
 use afield_dial::mounts::MountSnapshot;
 use afield_file_service::files::FileService;
+use afield_link::copies::{CopyReply, CopyRequest};
 use afield_link::resources::NodeResources;
+use afield_link::wire::presentable;
 use afield_rpc::CallError;
 use afield_view::{Guard, View};
 
@@ -76,6 +82,22 @@ impl Export {
 
     pub fn guard(&self) -> &Arc<Guard> {
         &self.confinement.guard
+    }
+
+    /// Returns the settings for copies from and to the node's volumes.
+    pub fn destination<'a>(&'a self, state: &'a Path, umask: u32) -> Destination<'a> {
+        Destination {
+            node: self.link.name(),
+            guard: self.guard(),
+            state,
+            umask,
+        }
+    }
+
+    /// Sends a request about a volume's files, and waits for the reply.
+    pub fn ask_for_copy(&self, request: CopyRequest) -> Result<CopyReply, Cause> {
+        let reply = self.link.node().copy(request).map_err(|error| error.to_string());
+        reply.flatten().map_err(|why| Cause::Node(presentable(&why)))
     }
 
     /// Sends home's mount points to the node if they have changed.

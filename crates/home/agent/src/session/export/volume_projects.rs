@@ -77,6 +77,7 @@ impl Export {
             Ok,
         );
         let volumes = answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        loan.unseeded.note(&volumes);
 
         let (mut warnings, mut news) = (Vec::new(), Vec::new());
         for (target, project) in &claims {

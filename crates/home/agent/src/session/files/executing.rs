@@ -120,6 +120,9 @@ impl FileRequests {
 
         let (id, asker) = (request.id, requester_pid(&request.payload));
         self.redirect_unusable_program(&request.payload, reply)?;
+        if matches!(outcome, Outcome::Reply) && self.holds_reply(&request, reply, validity) {
+            return Ok(());
+        }
         drop(request);
         self.finish(id, job.unwrap_or(asker), outcome, validity, reply)
     }

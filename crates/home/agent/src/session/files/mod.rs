@@ -5,6 +5,7 @@
 
 mod executing;
 pub(crate) mod headers;
+mod index_changes;
 mod outcomes;
 mod prefetch;
 pub(crate) mod queued_replies;

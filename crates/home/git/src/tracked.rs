@@ -22,33 +22,77 @@ const PLACEHOLDERS: [&str; 7] = [
     ".placeholder",
 ];
 
-/// An example of what is tracked in a directory, with its absolute path. Later variants matter more.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Tracked {
-    Placeholder(PathBuf),
-    /// Unlike git, Jujutsu records a deletion without being asked, so its placeholders count as files.
-    JujutsuFile(PathBuf),
-    File(PathBuf),
+/// Later variants matter more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    Placeholder,
+    File,
     /// It is the directory, or is in it. Or it contains the directory and is not checked out, so that its files are unknown.
-    Submodule(PathBuf),
+    Submodule,
 }
 
-/// Returns an answer for each of `directories`, which are absolute and have no symbolic links. Each index is read once.
-pub fn tracked_in<'a>(
-    project: &'a Path,
+/// Something that is tracked in a directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tracked {
+    pub kind: Kind,
+    /// The name of the program that tracks it.
+    pub tool: &'static str,
+    /// It is absolute, but comes from a file that a job can write, and so may have `..`.
+    pub path: PathBuf,
+}
+
+/// The working trees that can track files in some directories.
+pub struct Trees<'a> {
     directories: &'a [PathBuf],
+    repositories: Vec<Repository>,
+    workspaces: Vec<&'a Path>,
+}
+
+impl<'a> Trees<'a> {
+    /// `directories` are absolute and have no symbolic links.
+    pub fn find(
+        project: &'a Path,
+        directories: &'a [PathBuf],
+        working: &Path,
+        variables: &GitVariables,
+    ) -> Result<Self, GitError> {
+        let nearest = |start: &'a Path| start.ancestors().find(|above| jujutsu::is_top(above));
+        Ok(Self {
+            directories,
+            repositories: repositories(project, directories, working, variables)?,
+            workspaces: tops(project, directories, jujutsu::MARKER, jujutsu::is_top, nearest),
+        })
+    }
+
+    /// Returns the files that list the tracked ones. The tools replace them for each change.
+    pub fn lists(&self) -> impl Iterator<Item = PathBuf> {
+        let indexes = self.repositories.iter().map(|it| it.index.clone());
+        indexes.chain(self.workspaces.iter().map(|top| jujutsu::list_path(top)))
+    }
+
+    /// Calls `visit` with all that is tracked, and the position of its directory. Each list is read once.
+    pub fn visit(&self, mut visit: impl FnMut(usize, Tracked)) -> Result<(), GitError> {
+        for repository in &self.repositories {
+            search(repository, self.directories, &mut visit)?;
+        }
+        let mut workspaces = self.workspaces.iter();
+        workspaces.try_for_each(|top| search_workspace(top, self.directories, &mut visit))
+    }
+}
+
+/// Returns for each of `directories` the first of the things in it that matter most.
+pub fn tracked_in(
+    project: &Path,
+    directories: &[PathBuf],
     working: &Path,
     variables: &GitVariables,
 ) -> Result<Vec<Option<Tracked>>, GitError> {
-    let mut found = vec![None; directories.len()];
-    for repository in repositories(project, directories, working, variables)? {
-        search(&repository, directories, &mut found)?;
-    }
-
-    let nearest = |start: &'a Path| start.ancestors().find(|above| jujutsu::is_top(above));
-    for top in tops(project, directories, jujutsu::MARKER, jujutsu::is_top, nearest) {
-        search_workspace(top, directories, &mut found)?;
-    }
+    let mut found: Vec<Option<Tracked>> = vec![None; directories.len()];
+    Trees::find(project, directories, working, variables)?.visit(|position, tracked| {
+        if found[position].as_ref().is_none_or(|it| it.kind < tracked.kind) {
+            found[position] = Some(tracked);
+        }
+    })?;
     Ok(found)
 }
 
@@ -101,18 +145,24 @@ fn is_planted(top: &Path, marker: &str) -> bool {
     is_shared && marker.is_ok_and(|it| it.uid() != rustix::process::geteuid().as_raw())
 }
 
+/// Returns the positions of those `directories` that are in a tree, and their paths in it.
+fn within<'a>(tree: &Path, directories: &'a [PathBuf]) -> Vec<(usize, &'a [u8])> {
+    let inner = |(position, directory): (usize, &'a PathBuf)| {
+        Some((
+            position,
+            directory.strip_prefix(tree).ok()?.as_os_str().as_bytes(),
+        ))
+    };
+    directories.iter().enumerate().filter_map(inner).collect()
+}
+
 fn search(
     repository: &Repository,
     directories: &[PathBuf],
-    found: &mut [Option<Tracked>],
+    visit: &mut dyn FnMut(usize, Tracked),
 ) -> Result<(), GitError> {
     let tree = &repository.tree;
-    let mut wanted = Vec::new();
-    for (directory, found) in directories.iter().zip(found) {
-        if let Ok(inner) = directory.strip_prefix(tree) {
-            wanted.push((directory, inner.as_os_str().as_bytes(), found));
-        }
-    }
+    let wanted = within(tree, directories);
     if wanted.is_empty() {
         return Ok(());
     }
@@ -122,17 +172,15 @@ fn search(
         let (name, is_sparse) = name.strip_suffix(b"/").map_or((name, false), |name| (name, true));
         let path = || tree.join(OsStr::from_bytes(name));
 
-        for (directory, inner, found) in &mut wanted {
+        for &(position, inner) in &wanted {
             if is_within(name, inner) {
-                if matches!(found, None | Some(Tracked::Placeholder(_))) {
-                    **found = found.take().max(Some(classify(path(), mode)));
-                }
+                visit(position, classify("git", path(), mode));
             } else if is_within(inner, name) {
                 match is_sparse {
                     // A file that is not checked out cannot be hidden.
-                    true => is_unlisted |= directory.exists(),
+                    true => is_unlisted |= directories[position].exists(),
                     false if is_top(&path()) || mode != index::SUBMODULE => {}
-                    false => **found = Some(Tracked::Submodule(path())),
+                    false => visit(position, classify("git", path(), mode)),
                 }
             }
         }
@@ -149,26 +197,20 @@ fn search(
 fn search_workspace(
     top: &Path,
     directories: &[PathBuf],
-    found: &mut [Option<Tracked>],
+    visit: &mut dyn FnMut(usize, Tracked),
 ) -> Result<(), GitError> {
-    let inner = directories
-        .iter()
-        .map(|directory| directory.strip_prefix(top).ok());
-    let mut wanted = Vec::from_iter(
-        inner
-            .zip(found)
-            .filter_map(|(inner, found)| Some((inner?.as_os_str().as_bytes(), found))),
-    );
-
+    let wanted = within(top, directories);
     jujutsu::list(top, |name, is_submodule| {
-        for (inner, found) in &mut wanted {
-            if is_within(name, inner) && matches!(found, None | Some(Tracked::Placeholder(_))) {
-                let path = top.join(OsStr::from_bytes(name));
-                **found = Some(match is_submodule {
-                    true => Tracked::Submodule(path),
-                    false => Tracked::JujutsuFile(path),
-                });
-            }
+        let mode = if is_submodule {
+            index::SUBMODULE
+        } else {
+            libc::S_IFREG
+        };
+        for &(position, _) in wanted.iter().filter(|(_, inner)| is_within(name, inner)) {
+            visit(
+                position,
+                classify(jujutsu::NAME, top.join(OsStr::from_bytes(name)), mode),
+            );
         }
     })
 }
@@ -178,10 +220,11 @@ fn is_within(path: &[u8], directory: &[u8]) -> bool {
     directory.is_empty() || matches!(path.strip_prefix(directory), Some([] | [b'/', ..]))
 }
 
-fn classify(path: PathBuf, mode: u32) -> Tracked {
-    match mode {
-        index::SUBMODULE => Tracked::Submodule(path),
-        _ if PLACEHOLDERS.iter().any(|name| path.ends_with(name)) => Tracked::Placeholder(path),
-        _ => Tracked::File(path),
-    }
+fn classify(tool: &'static str, path: PathBuf, mode: u32) -> Tracked {
+    let kind = match mode & libc::S_IFMT {
+        index::SUBMODULE => Kind::Submodule,
+        libc::S_IFREG if PLACEHOLDERS.iter().any(|name| path.ends_with(name)) => Kind::Placeholder,
+        _ => Kind::File,
+    };
+    Tracked { kind, tool, path }
 }

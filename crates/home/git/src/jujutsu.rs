@@ -11,7 +11,7 @@
 //! | a state | 3: the file's type |
 
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::repository::open;
 use super::{GitError, at, malformed};
@@ -28,10 +28,14 @@ pub fn is_top(directory: &Path) -> bool {
     marker.is_dir() && (may_have("working_copy") || may_have("repo"))
 }
 
+pub fn list_path(top: &Path) -> PathBuf {
+    top.join(MARKER).join("working_copy/tree_state")
+}
+
 /// Calls `visit` with each path, relative to `top`, and with whether it is a submodule.
 pub fn list(top: &Path, mut visit: impl FnMut(&[u8], bool)) -> Result<(), GitError> {
-    let directory = top.join(MARKER).join("working_copy");
-    let [kind, state] = ["type", "tree_state"].map(|name| directory.join(name));
+    let state = list_path(top);
+    let kind = state.with_file_name("type");
     let failed = |path, error| GitError {
         tool: NAME,
         ..at(path)(error)

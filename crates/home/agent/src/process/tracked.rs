@@ -1,0 +1,130 @@
+//! Knows which files git or Jujutsu tracks in a job's volumes, and notices when that changes.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicUsize;
+use std::time::SystemTime;
+
+use afield_confine::copies::Members;
+use afield_git::GitError;
+use afield_git::repository::GitVariables;
+use afield_git::tracked::{Kind, Tracked, Trees};
+use afield_proto::messages::RunRequest;
+use afield_sync::{Mutex, rank};
+
+use super::copies::has_volume;
+
+/// Maximum number of one volume's tracked files that are copied.
+pub(crate) const MEMBERS_MAX: usize = 4096;
+
+/// The moments at which the tracked files are examined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    /// The job has locked a list of them, and is about to compare it with the files.
+    Lock,
+    /// The job has replaced such a list, after changing the files.
+    Update,
+    Exit,
+}
+
+#[derive(Debug)]
+pub(crate) struct TrackedFiles {
+    pub root: PathBuf,
+    pub volumes: Vec<PathBuf>,
+    working: PathBuf,
+    variables: GitVariables,
+    /// afield's state directory.
+    pub state: PathBuf,
+    pub umask: u32,
+    /// The number of the job's requests whose replies wait for an examination.
+    pub waiting: AtomicUsize,
+    pub agreed: Mutex<Agreement, rank::SessionTask>,
+}
+
+/// What home and the volumes last agreed on.
+#[derive(Debug)]
+pub(crate) struct Agreement {
+    pub survey: Survey,
+    pub time: SystemTime,
+    /// Whether the job has brought about the present tracked files, other than placeholders, so that they were copied home.
+    pub has_received: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Survey {
+    /// The inode number, size and ctime of each list that exists.
+    stamps: Vec<Option<[i64; 4]>>,
+    /// One for each volume.
+    pub volumes: Vec<Covered>,
+}
+
+/// What is tracked in one volume.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Covered {
+    /// It has one more than [`MEMBERS_MAX`] if there are too many.
+    pub members: Members,
+    /// The first that is no placeholder.
+    pub example: Option<Tracked>,
+}
+
+impl TrackedFiles {
+    /// Returns `None` unless the job has volumes of a project. Nothing counts as tracked yet.
+    pub fn new(request: &RunRequest, state: &Path) -> Option<Self> {
+        let project = request.project_volumes.as_ref()?;
+        let targets = project.targets.iter().filter(|it| has_volume(request, it));
+        let volumes = Vec::from_iter(targets.map(PathBuf::from));
+        let variable = |name: &str| -> Option<OsString> {
+            let mut entries = request.spawn.environment.iter();
+            let value = entries.find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+            Some(OsStr::from_bytes(value).into())
+        };
+
+        let survey = Survey {
+            stamps: Vec::new(),
+            volumes: vec![Covered::default(); volumes.len()],
+        };
+        (!volumes.is_empty()).then(|| Self {
+            root: project.root.clone().into(),
+            volumes,
+            working: OsStr::from_bytes(&request.spawn.directory).into(),
+            variables: GitVariables::of(variable),
+            state: state.into(),
+            umask: request.spawn.umask,
+            waiting: AtomicUsize::new(0),
+            agreed: Mutex::new(Agreement {
+                survey,
+                time: SystemTime::now(),
+                has_received: false,
+            }),
+        })
+    }
+
+    /// Returns what is tracked now, or `None` if no list has changed since the `former` survey.
+    pub fn survey(&self, former: &Survey) -> Result<Option<Survey>, GitError> {
+        let trees = Trees::find(&self.root, &self.volumes, &self.working, &self.variables)?;
+        let stamp = |list: PathBuf| {
+            let it = list.metadata().ok()?;
+            Some([it.ino() as i64, it.len() as i64, it.ctime(), it.ctime_nsec()])
+        };
+        let stamps = Vec::from_iter(trees.lists().map(stamp));
+        if stamps == former.stamps {
+            return Ok(None);
+        }
+
+        let mut volumes = vec![Covered::default(); self.volumes.len()];
+        trees.visit(|position, tracked| {
+            let covered = &mut volumes[position];
+            if let Ok(member) = tracked.path.strip_prefix(&self.volumes[position])
+                && covered.members.len() <= MEMBERS_MAX
+            {
+                covered.members.insert(member.into());
+            }
+            if tracked.kind != Kind::Placeholder {
+                covered.example.get_or_insert(tracked);
+            }
+        })?;
+        Ok(Some(Survey { stamps, volumes }))
+    }
+}
