@@ -13,6 +13,7 @@
 //! Sessions hold a shared `flock` on `volume`, and a removal an exclusive one. That file appears complete and is removed
 //! last, so a volume stays listed if its removal is interrupted.
 
+mod duplicates;
 mod identity;
 mod projects;
 mod reading;

@@ -43,7 +43,7 @@ pub(crate) struct TrackedFiles {
     pub agreed: Mutex<Agreement, rank::SessionTask>,
 }
 
-/// What home and the volumes last agreed on.
+/// The last state on which home and the volumes have agreed.
 #[derive(Debug)]
 pub(crate) struct Agreement {
     pub survey: Survey,
@@ -60,7 +60,7 @@ pub(crate) struct Survey {
     pub volumes: Vec<Covered>,
 }
 
-/// What is tracked in one volume.
+/// The tracked files in one volume.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Covered {
     /// It has one more than [`MEMBERS_MAX`] if there are too many.

@@ -69,6 +69,7 @@ impl Volumes {
         drop(self.open(target)?);
         let (new, _new_lock) = self.seize(target)?;
 
+        super::duplicates::remove(&new.join(DATA), &old.join(DATA)).map_err(at(&new))?;
         match fs::rename(old.join(DATA), new.join(DATA)) {
             Err(error)
                 if matches!(

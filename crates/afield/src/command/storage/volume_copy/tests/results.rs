@@ -153,6 +153,41 @@ fn the_results_of_a_removed_volume_return_only_on_other_nodes() {
 }
 
 #[test]
+fn only_duplicates_yield_to_an_adopted_volume_which_keeps_its_identity() {
+    let old = Fixture::new();
+    old.write("d/last", "12");
+    let identity = |target: &Path| {
+        let selection = Selection {
+            target: target.into(),
+            ..old.selection(&["*"], true)
+        };
+        old.volumes.list(&selection, None).unwrap().volume.unwrap()
+    };
+    let before = identity(&old.target);
+
+    let target = old.target.with_file_name("renamed");
+    let path = target.to_str().unwrap();
+    let folder = old
+        .volumes
+        .path()
+        .join(&blake3::hash(path.as_bytes()).to_hex()[..32]);
+    fs::create_dir_all(folder.join("data/d")).unwrap();
+    fs::write(folder.join("volume"), format!("afield-volume 1\n{path}")).unwrap();
+    let adopt = VolumeRequest::Adopt {
+        target: target.clone().into(),
+        project: afield_view::volumes::project_of(&target).unwrap(),
+        former: Some(old.target.clone().into()),
+    };
+
+    for (text, is_adopted) in [("13", false), ("12", true)] {
+        fs::write(folder.join("data/d/last"), text).unwrap();
+        assert_eq!(old.volumes.serve(&adopt).is_ok(), is_adopted);
+        assert_eq!(fs::read_to_string(folder.join("data/d/last")).unwrap(), text);
+        assert_eq!(identity(&target) == before, is_adopted);
+    }
+}
+
+#[test]
 fn a_record_of_0_7_0_seeds_a_volume_and_loses_no_result() {
     let old = Fixture::new();
     old.write("last", "12");
