@@ -60,7 +60,7 @@ pub enum CopyRequest {
     Write(Delivery),
 }
 
-/// A part of a transfer of regular files to a volume. None of them appears there before the last part.
+/// A part of a transfer of files to a volume. None of them appears there before the last part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
     pub target: OsString,
@@ -92,7 +92,7 @@ pub struct Delivered {
     /// Relative to the volume.
     pub path: OsString,
     pub bytes: u64,
-    /// The permission bits.
+    /// The type and the permission bits. A symbolic link's data is its text, and a directory has none.
     pub mode: u32,
     pub modified: (i64, i64),
 }

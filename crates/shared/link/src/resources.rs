@@ -128,7 +128,8 @@ pub enum VolumeRequest {
     /// Records the project of each of these volumes that is empty or has none. Returns them without sizes, and the new
     /// ones without a project. The home's other volumes follow.
     Claim(Claims),
-    /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must be empty.
+    /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must have no
+    /// files that it lacks.
     Adopt {
         target: OsString,
         project: Project,
