@@ -89,6 +89,8 @@ pub struct Volume {
     pub bytes: u64,
     /// Whether it is known to have no entry at all.
     pub is_empty: bool,
+    /// Whether it is empty, and has never been seeded or listed for a copy.
+    pub is_new: bool,
     /// Why `bytes` is incomplete, or the volume unusable.
     pub problem: Option<String>,
     /// `None` until a job has [claimed](VolumeRequest::Claim) the volume.
@@ -126,7 +128,8 @@ pub enum VolumeRequest {
     /// Records the project of each of these volumes that is empty or has none. Returns them without sizes, and the new
     /// ones without a project. The home's other volumes follow.
     Claim(Claims),
-    /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must be empty.
+    /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must have no
+    /// files that it lacks.
     Adopt {
         target: OsString,
         project: Project,

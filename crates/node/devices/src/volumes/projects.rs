@@ -69,6 +69,7 @@ impl Volumes {
         drop(self.open(target)?);
         let (new, _new_lock) = self.seize(target)?;
 
+        super::duplicates::remove(&new.join(DATA), &old.join(DATA)).map_err(at(&new))?;
         match fs::rename(old.join(DATA), new.join(DATA)) {
             Err(error)
                 if matches!(
@@ -78,7 +79,10 @@ impl Volumes {
             {
                 Err(VolumeError::NotEmpty)
             }
-            renamed => renamed.and_then(|()| forget(&old)).map_err(at(&old)),
+            renamed => renamed
+                .and_then(|()| super::identity::transfer(&old, &new))
+                .and_then(|()| forget(&old))
+                .map_err(at(&old)),
         }
     }
 }
