@@ -198,7 +198,7 @@ pub struct NodeVolumes {
     /// With --copy: also replace files that are newer at home
     #[arg(long, requires = "copy", conflicts_with_all = ["remove", "adopt", "prune", "json"])]
     pub force: bool,
-    /// List the volumes whose project is gone, and ask whether to delete them
+    /// Offer to delete the volumes of removed projects, and cleaned files
     #[arg(long, group = "action")]
     pub prune: bool,
     /// With --prune: delete them without asking

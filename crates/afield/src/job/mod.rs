@@ -5,6 +5,7 @@
 //! 3. [`start`] carries the plan out. It chooses a node if the plan leaves that open, and changes no option.
 
 mod at_home;
+mod cleaning;
 mod contain;
 mod devices;
 mod facts;

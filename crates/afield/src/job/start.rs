@@ -18,7 +18,7 @@ use afield_view::notice_history::NoticeHistory;
 use super::at_home::{execute, natively, spread, supervised};
 use super::plan::Plan;
 use super::queue::{self, Assignment};
-use super::{devices, gradle, nested, periodic, preflight, remedies, retry, summary, view};
+use super::{cleaning, devices, gradle, nested, periodic, preflight, remedies, retry, summary, view};
 use crate::config::{Settings, Source, Target};
 use crate::contact::choice::resolve_any;
 use crate::failure::Failure;
@@ -155,6 +155,7 @@ fn job(
         }),
         copies: plan.copies.clone(),
         needs_clock: !plan.project_volumes.is_empty(),
+        volumes: cleaning::prepare(plan)?,
         wants_advice: !plan.reports.quiet && io::stderr().is_terminal(),
         rerun: (plan.retries > 0 || has_checkpoints).then(|| Policy {
             automatic: has_checkpoints,
@@ -191,6 +192,9 @@ fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
             AlternativeStart::ClockAhead(why) => {
                 refuse_builds(plan, &why)?;
                 job.needs_clock = false;
+            }
+            AlternativeStart::Outlasted(volumes) => {
+                cleaning::decide(plan, &job.place_name, &volumes, &mut job.volumes)?;
             }
             AlternativeStart::Requeue => {
                 let assigned = devices::place(plan)?;

@@ -324,6 +324,7 @@ impl MainLoop {
             | ToDeputy::NeedsPrompt(_)
             | ToDeputy::DeviceBusy(_)
             | ToDeputy::ClockAhead(_)
+            | ToDeputy::Outlasted(_)
             | ToDeputy::ExecDirectly
             | ToDeputy::Spawned(_) => {
                 deputy

@@ -265,6 +265,7 @@ pub fn volumes(
     let action = match request {
         VolumeRequest::List => "measuring the volumes",
         VolumeRequest::Remove(_) => "removing the volume",
+        VolumeRequest::SetAside { .. } | VolumeRequest::DeleteAside(_) => "cleaning the volume",
         VolumeRequest::Claim(_) | VolumeRequest::Adopt { .. } => "adopting the volume",
     };
     conversation.show(format!("node {}: {action}", node.name));

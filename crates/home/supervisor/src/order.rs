@@ -114,6 +114,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         holdings: None,
         copies: Vec::new(),
         needs_clock: false,
+        volumes: Default::default(),
         wants_advice: false,
         remedies: None,
         rerun: Some(Policy {

@@ -58,6 +58,7 @@ fn identify(target: &Path, levels: u16) -> io::Result<Project> {
             inode: 0,
             birth_ns: 0,
             mount_levels: None,
+            cleaned_ns: 0,
         });
     }
 
@@ -70,6 +71,7 @@ fn identify(target: &Path, levels: u16) -> io::Result<Project> {
         inode: directory.ino(),
         birth_ns: birth.unwrap_or_default().as_nanos() as u64,
         mount_levels: None,
+        cleaned_ns: 0,
     })
 }
 
@@ -85,9 +87,14 @@ pub fn is_orphaned(volume: &Volume) -> bool {
 
 /// Returns whether the directory for which a volume was made is known to be still at its path.
 pub fn is_in_place(volume: &Volume) -> bool {
-    volume.project.is_some_and(|recorded| {
-        identify(volume.target.as_ref(), recorded.levels).is_ok_and(|current| current.is_same(recorded))
-    })
+    volume
+        .project
+        .is_some_and(|recorded| is_at(volume.target.as_ref(), recorded))
+}
+
+/// Returns whether `project` is known to be still above `target`.
+pub fn is_at(target: &Path, project: Project) -> bool {
+    identify(target, project.levels).is_ok_and(|current| current.is_same(project))
 }
 
 /// Returns whether no directory is at that path, although its disk is there, and no project can still name the volume. Jobs may

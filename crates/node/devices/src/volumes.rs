@@ -7,10 +7,12 @@
 //! | `HOME/ID/volume` | the line `afield-volume 1`, then that path |
 //! | `HOME/ID/project` | the [directory at home](projects) for which it was made |
 //! | `HOME/ID/data/` | the job's files |
+//! | `HOME/ID/aside/`, `aside.lock` | those that it had before [the last clean at home](aside) |
 //!
 //! Sessions hold a shared `flock` on `volume`, and a removal an exclusive one. That file appears complete and is removed
 //! last, so a volume stays listed if its removal is interrupted.
 
+mod aside;
 mod projects;
 mod reading;
 mod writers;
@@ -56,6 +58,8 @@ pub enum VolumeError {
     InUse,
     #[error("the volume is being removed: try again afterwards")]
     Removing,
+    #[error("another job is still emptying the volume: try again afterwards")]
+    Cleaning,
     #[error("this home has {VOLUMES_MAX} volumes there: remove some with `afield node volumes`")]
     TooMany,
     #[error("a volume at this path already has files: delete it first with --remove")]
@@ -89,6 +93,14 @@ impl Volumes {
             VolumeRequest::List => Ok(self.folders()?.iter().map(|folder| measure(folder)).collect()),
             VolumeRequest::Remove(target) => Ok(vec![self.remove(target.as_ref())?]),
             VolumeRequest::Claim(claims) => self.claim(claims),
+            VolumeRequest::SetAside {
+                target,
+                former,
+                project,
+            } => self
+                .set_aside(target.as_ref(), *former, *project)
+                .map(|()| Vec::new()),
+            VolumeRequest::DeleteAside(target) => self.delete_aside(target.as_ref()).map(|()| Vec::new()),
             VolumeRequest::Adopt {
                 target,
                 project,
@@ -167,9 +179,10 @@ impl Volumes {
         let (mut volume, data) = (describe_folder(&folder, target.into()), folder.join(DATA));
         if data.exists() {
             // The removal itself reports what is still in its way.
-            walk(&folder, &mut volume, true);
+            walk(&folder, DATA, &mut volume, true);
             fs::remove_dir_all(&data).map_err(at(&data))?;
         }
+        aside::remove(&folder)?;
         forget(&folder).map_err(at(&folder))?;
         Ok(volume)
     }
@@ -230,6 +243,7 @@ fn describe_folder(folder: &Path, target: OsString) -> Volume {
         target,
         source: folder.join(DATA).into(),
         bytes: 0,
+        aside_bytes: None,
         is_empty: fs::read_dir(folder.join(DATA)).is_ok_and(|mut entries| entries.next().is_none()),
         problem: project.as_ref().err().map(ToString::to_string),
         project: project.unwrap_or_default(),
@@ -242,13 +256,14 @@ fn measure(folder: &Path) -> Volume {
         Ok((_, target)) => volume.target = target,
         Err(error) => volume.problem = Some(error.to_string()),
     }
-    walk(folder, &mut volume, false);
+    walk(folder, DATA, &mut volume, false);
+    aside::measure(folder, &mut volume);
     volume
 }
 
-/// Adds up a volume's size. If it `unlocks`, it makes the directories writable, which Go's module cache is not.
-fn walk(folder: &Path, volume: &mut Volume, unlocks: bool) {
-    let (mut pending, mut linked) = (vec![PathBuf::from(DATA)], HashSet::new());
+/// Adds up the size of `top`. If it `unlocks`, it makes the directories writable, which Go's module cache is not.
+fn walk(folder: &Path, top: &str, volume: &mut Volume, unlocks: bool) {
+    let (mut pending, mut linked) = (vec![PathBuf::from(top)], HashSet::new());
     while let Some(path) = pending.pop() {
         let visited = open_below(folder, &path).and_then(|directory| {
             let link = format!("/proc/thread-self/fd/{}", directory.as_raw_fd());

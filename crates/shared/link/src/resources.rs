@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of the node's directories in one job.
 pub const DIRECTORIES_MAX: usize = 64;
 
+/// The directory beside a volume's [files](Volume::source) to which those are [set aside](VolumeRequest::SetAside).
+pub const SET_ASIDE: &str = "aside";
+
 /// The resources that a job asks for. The default is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeResources {
@@ -87,6 +90,8 @@ pub struct Volume {
     pub source: OsString,
     /// Disk space in use.
     pub bytes: u64,
+    /// That of the files which were [set aside](VolumeRequest::SetAside), if there are any.
+    pub aside_bytes: Option<u64>,
     /// Whether it is known to have no entry at all.
     pub is_empty: bool,
     /// Why `bytes` is incomplete, or the volume unusable.
@@ -108,6 +113,8 @@ pub struct Project {
     pub birth_ns: u64,
     /// How far its mount point is above the volume, if that is known.
     pub mount_levels: Option<u16>,
+    /// When home last found its own directory at the volume's path cleaned, or 0. Each clean has a later time.
+    pub cleaned_ns: u64,
 }
 
 impl Project {
@@ -126,6 +133,15 @@ pub enum VolumeRequest {
     /// Records the project of each of these volumes that is empty or has none. Returns them without sizes, and the new
     /// ones without a project. The home's other volumes follow.
     Claim(Claims),
+    /// Empties a volume and changes its project, unless that is no longer `former`. Its files replace those that were set
+    /// aside before.
+    SetAside {
+        target: OsString,
+        former: Project,
+        project: Project,
+    },
+    /// Deletes the files that this volume has set aside.
+    DeleteAside(OsString),
     /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must be empty.
     Adopt {
         target: OsString,

@@ -67,6 +67,10 @@ impl Skew {
         (ahead_ms.unsigned_abs() >= SKEW_MS_MIN).then_some(Self { ahead_ms })
     }
 
+    pub fn ahead_ms(self) -> i64 {
+        self.ahead_ms
+    }
+
     /// Returns whether the node's clock is the later one.
     pub fn is_ahead(self) -> bool {
         self.ahead_ms > 0

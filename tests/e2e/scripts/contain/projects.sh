@@ -381,11 +381,12 @@ shared_memory() {
 }
 
 changes_behind_a_volume() {
+    touch CMakeLists.txt
     configure 'volumes = ["build"]' 'copy = ["build/*.h"]'
     stay first
-    for change in 'run touch build/copied.h' 'rm -r build' 'mkdir -p build; touch build/own'; do
+    for change in 'run touch build/copied.h; files=copied.h' 'rm -r build; files=' 'touch build/own'; do
         eval "$change"
-        equal "$(run sh -c 'uname -n; ls build' | xargs)" "$(cut -d' ' -f1 first) copied.h"
+        equal "$(run sh -c 'uname -n; ls build' | xargs)" "$(cut -d' ' -f1 first)${files:+ $files}"
     done
     stop
 }

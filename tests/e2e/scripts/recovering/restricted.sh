@@ -33,7 +33,7 @@ copies() {
     printf '%s\n' 'volumes = ["v"]' 'copy = ["v"]' > afield.toml
     afield init --approve
     afield run --on big true 2> "$said"
-    expect "$(sed 's/.*: it may \(configure a repository\).*/\1/' "$said"; ls)" $'configure a repository\nafield.toml\nlink'
+    expect "$(sed 's/.*: it may \(configure a repository\).*/\1/' "$said"; ls -A v)" 'configure a repository'
     afield run --on big rm -r v/a v/b
     expect "$(ls -A v)" plain
 }

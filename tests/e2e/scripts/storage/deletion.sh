@@ -125,11 +125,11 @@ nothing_to_prune() { says 'nothing to delete' volumes --prune --yes; }
 live_projects() {
     lend
     project new; fill new
-    rmdir new/runs; nothing_to_prune
+    rm -r new/runs; nothing_to_prune
     mv new/afield.toml aside; nothing_to_prune
     mv aside new/afield.toml
-    mkdir new/runs; fill new 2> said
-    fails grep 'another directory' said
+    mkdir new/runs; refuses 'cleaned at home' fill new
+    volumes --adopt new/runs/v
 
     # This volume is made for the directory above it, as all are in release 0.6.0.
     mkdir -p old/runs; fill old --node-volume runs/v

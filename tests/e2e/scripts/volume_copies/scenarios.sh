@@ -33,7 +33,7 @@ afield node add big - < ../line
 
 mirrored() {
     approve '"v/**/*.h", "!v/deps", "w/*.json"'
-    test ! -e v
+    expect "$(files)" ''
     expect "$(in_volume 'mkdir sub deps; echo 1 | tee a.h sub/b.h deps/c.h a.o ../w/d.json > /dev/null
         ln -s "$PWD/a.o" inside.h; ln -s /etc/passwd outside.h; exit 7' 2>&1 || echo $?)" 7
     expect "$(files; cat v/a.h v/inside.h w/d.json)" $'a.h inside.h sub sub/b.h\n1\n1\n1'
@@ -51,11 +51,13 @@ mirrored() {
     test v/a.h -nt v/sub/b.h
 
     rm -r v
+    afield node volumes big --adopt v
     run true
     hold true true
     rm v/a.h
     release
     expect "$(< v/a.h)" 2
+    afield node volumes big --adopt v
 
     echo 'echo 3 > v/a.h' > script
     chmod +x script
@@ -151,21 +153,23 @@ emptied() {
     copy w/app
     for volume in w v; do
         rm -rf $volume/*
-        says "/$volume has been emptied at home, but its volume on big still has files" run --quiet true
+        refuses "/$volume has been cleaned at home, but its volume on big still has files" run --quiet true
+        afield node volumes big --adopt $volume
         silent run true
     done
 
-    hold true true 2> "$said"
+    # The copies at a job's end do not conceal it.
+    hold true true
     rm -rf v/*
     release
-    grep -q '/v has been emptied at home' "$said"
+    refuses '/v has been cleaned at home' run true
 }
 
 failing() {
     approve '"v/*.h"'
     refuses 'more than 4096 files or 64 MiB' in_volume 'truncate -s 65M big.h; exit 3'
     says 'narrow its patterns' in_volume 'rm big.h; seq -f %g.h 4097 | xargs touch'
-    test ! -e v
+    expect "$(files)" ''
     in_volume 'rm *.h; echo 1 > a.h'
 
     chmod a-w v
@@ -250,6 +254,7 @@ END
     # The edit precedes the copy, as one during a job does.
     echo 2 > made.in
     rm -r build
+    afield node volumes big --adopt build
     run true
     expect "$(< build/made.h)" '#define MADE 1'
     sh -c "$build"
@@ -261,7 +266,7 @@ patterns() {
     in_volume 'mkdir -p run1 run2/deep; for name in run1/a.pt run2/b.pt run2/deep/c.pt run2/log "x[1]" x1 x2; do echo "$name" > "$name"; done
         ln -s run2/b.pt last; ln -s "$PWD/run1" best; ln -s ../afield.toml out; touch ../w/d'
     refuses 'v/\*.none: the volume has no such file' copy 'v/*/*.pt' 'v/*.none'
-    test ! -e v
+    expect "$(files)" ''
     copy 'v/*/*.pt' 'v/x[1]'
     expect "$(files)" 'run1 run1/a.pt run2 run2/b.pt x[1]'
     rm -r v
@@ -278,8 +283,8 @@ patterns() {
     test ! -L v/last
 
     # An obstacle in the second volume stops the copy from the first.
+    afield node volumes big --adopt v
     in_volume 'echo new > x1'
-    mkdir w
     echo own > w/d
     refuses "w/d: home's file is newer" copy v/x1 w/d
     rm w/d
@@ -304,7 +309,6 @@ busy() {
 open_at_home() {
     approve ''
     in_volume 'for name in runs.db runs.db-wal other; do echo node > $name; done'
-    mkdir v
     for name in runs.db runs.db-wal; do echo home > v/$name; done
 
     exec 3>> v/runs.db

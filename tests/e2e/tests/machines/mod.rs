@@ -10,5 +10,6 @@ mod node_directories;
 mod node_network;
 mod saved_nodes;
 mod storage;
+mod volume_cleans;
 mod volume_copies;
 mod ways;

@@ -75,7 +75,7 @@ fn a_repeated_job_prints_only_its_own_output() {
 }
 
 #[test]
-fn cleaning_at_home_is_mentioned_once() {
+fn a_clean_at_home_stops_jobs_until_the_user_decides() {
     scenario(Mode::EMBEDDED, "cleaning_at_home");
 }
 

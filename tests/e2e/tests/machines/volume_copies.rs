@@ -56,7 +56,7 @@ fn git_does_not_show_copies_from_a_directory_that_ignores_itself() {
 }
 
 #[test]
-fn a_job_says_that_emptying_homes_directory_has_not_cleaned_the_volume() {
+fn removing_all_copies_counts_as_a_clean() {
     scenario(&["emptied"]);
 }
 

@@ -3,13 +3,14 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use afield_confine::copies::claim_of;
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::client;
 use afield_proto::place::NamedNode;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::bytes;
 use afield_text::printable;
-use afield_view::volumes::{is_abandoned, is_orphaned, project_of};
+use afield_view::volumes::{is_abandoned, is_orphaned};
 use serde_json::json;
 
 use super::volume_copy;
@@ -17,9 +18,11 @@ use crate::cli::nodes::NodeVolumes;
 use crate::config::node_directories::target_of;
 use crate::config::{Settings, Target, hosts};
 use crate::contact::{self, Agent};
-use crate::failure::{Failure, error_text};
+use crate::failure::Failure;
 use crate::json_path;
 use crate::output::{align, confirm, json_array, output};
+
+const HEADING: [&str; 2] = ["SIZE", "VOLUME"];
 
 /// A connected node.
 struct Node<'a> {
@@ -50,12 +53,12 @@ impl<'a> Node<'a> {
         Ok(if is_listed { literal } else { resolved })
     }
 
-    fn adopt(&self, target: &Path, former: Option<&Path>) -> Result<(), Failure> {
+    fn adopt(&self, target: &Path, former: Option<&Path>, state: &Path) -> Result<(), Failure> {
         let what = format!("volume {} on node {}", shown(target.as_ref()), self.node.name);
         let failed = |why: String| failure!("cannot adopt {what}: {why}");
         let request = VolumeRequest::Adopt {
             target: target.into(),
-            project: project_of(target).map_err(|error| failed(error_text(&error)))?,
+            project: claim_of(target, state).map_err(|error| failed(error.to_string()))?,
             former: former.map(|path| self.listed(path)).transpose()?.map(Into::into),
         };
 
@@ -71,35 +74,66 @@ impl<'a> Node<'a> {
         output(&format!("removed {what} ({size})\n"))
     }
 
-    /// Removes the volumes whose project is gone, if the user agrees.
+    fn delete_aside(&self, volume: &Volume) -> Result<(), Failure> {
+        let what = format!(
+            "what volume {} has set aside on node {}",
+            shown(&volume.target),
+            self.node.name
+        );
+        client::volumes(
+            &self.runtime,
+            self.node,
+            VolumeRequest::DeleteAside(volume.target.clone()),
+        )
+        .map_err(|why| failure!("cannot delete {what}: {why}"))?;
+        output(&format!(
+            "deleted {what} ({})\n",
+            bytes(volume.aside_bytes.unwrap_or(0))
+        ))
+    }
+
+    /// Removes the volumes whose project is gone, and the files that others have set aside, if the user agrees.
     fn prune(&self, is_agreed: bool) -> Result<(), Failure> {
         let name = &self.node.name;
-        let mut volumes = self.list()?;
-        volumes.retain(is_abandoned);
-        if volumes.is_empty() {
+        let (volumes, mut cleaned): (Vec<_>, Vec<_>) = self.list()?.into_iter().partition(is_abandoned);
+        cleaned.retain(|volume| volume.aside_bytes.is_some());
+        if volumes.is_empty() && cleaned.is_empty() {
             return output(&format!(
                 "nothing to delete: no volume on node {name} belongs to a project that has been removed or moved\n"
             ));
         }
 
-        let total = volumes.iter().fold(0, |sum, it| it.bytes.saturating_add(sum));
-        output(&format!("{}{} in all\n", table(&volumes), bytes(total)))?;
-        let question = format!(
-            "These projects are no longer at their paths on this machine. They may have been moved, or may\n\
-             be on another machine to which you have copied afield's configuration.\n\
-             Delete these volumes from node {name}?"
-        );
+        let asides = volumes.iter().chain(&cleaned).flat_map(|it| it.aside_bytes);
+        let total = asides
+            .chain(volumes.iter().map(|it| it.bytes))
+            .fold(0, u64::saturating_add);
+        let aside_row = |volume: &Volume| {
+            let what = shown(&volume.target) + " (only its files from before the last clean)";
+            [bytes(volume.aside_bytes.unwrap_or(0)), what]
+        };
+        let rows = volumes.iter().map(row).chain(cleaned.iter().map(aside_row));
+        output(&format!("{}{} in all\n", align(HEADING, rows, 0), bytes(total)))?;
+
+        let question = match volumes.is_empty() {
+            true => format!("Delete these files from node {name}?"),
+            false => format!(
+                "These projects are no longer at their paths on this machine. They may have been moved, or may\n\
+                 be on another machine to which you have copied afield's configuration.\n\
+                 Delete these volumes from node {name}?"
+            ),
+        };
         let answer = if is_agreed {
             Some(true)
         } else {
             confirm(&question)?
         };
         match answer {
-            // The project may have returned while the question was open.
-            Some(true) => volumes
-                .iter()
-                .filter(|volume| is_abandoned(volume))
-                .try_for_each(|volume| self.remove(&volume.target)),
+            Some(true) => {
+                cleaned.iter().try_for_each(|volume| self.delete_aside(volume))?;
+                // The project may have returned while the question was open.
+                let mut abandoned = volumes.iter().filter(|volume| is_abandoned(volume));
+                abandoned.try_for_each(|volume| self.remove(&volume.target))
+            }
             Some(false) => output("nothing was deleted\n"),
             None => Err(failure!(
                 "nothing was deleted, because there is no terminal to ask on: check this list, and add --yes"
@@ -163,7 +197,7 @@ fn of_node(
         return node.prune(choice.yes);
     }
     if let Some(given) = &choice.adopt {
-        return node.adopt(&target_of(given), choice.from.as_deref());
+        return node.adopt(&target_of(given), choice.from.as_deref(), &settings.state);
     }
 
     let volumes = node.list()?;
@@ -198,6 +232,7 @@ fn object(node: &str, volume: &Volume) -> serde_json::Value {
     let mut object = json!({
         "node": node,
         "bytes": volume.bytes,
+        "aside_bytes": volume.aside_bytes,
         "error": volume.problem,
         "orphaned": is_orphaned(volume),
     });
@@ -207,15 +242,19 @@ fn object(node: &str, volume: &Volume) -> serde_json::Value {
 }
 
 fn table(volumes: &[Volume]) -> String {
-    let row = |volume: &Volume| {
-        let problem = volume
-            .problem
-            .as_deref()
-            .or(is_abandoned(volume).then_some("its project has been removed or moved"))
-            .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
-            .map(|why| format!(" ({})", printable(why)));
-        let path = shown(&volume.target) + &problem.unwrap_or_default();
-        [bytes(volume.bytes), path]
-    };
-    align(["SIZE", "VOLUME"], volumes.iter().map(row), 0)
+    align(HEADING, volumes.iter().map(row), 0)
+}
+
+fn row(volume: &Volume) -> [String; 2] {
+    let problem = volume
+        .problem
+        .as_deref()
+        .or(is_abandoned(volume).then_some("its project has been removed or moved"))
+        .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
+        .map(|why| format!(" ({})", printable(why)));
+    let aside = volume
+        .aside_bytes
+        .map(|size| format!(" (and {} set aside)", bytes(size)));
+    let path = shown(&volume.target) + &aside.unwrap_or_default() + &problem.unwrap_or_default();
+    [bytes(volume.bytes), path]
 }

@@ -189,6 +189,12 @@ pub fn build_directories<'a>(root: &Path, volumes: &'a [PathBuf]) -> Vec<&'a Pat
     volumes.iter().map(PathBuf::as_path).filter(is_build).collect()
 }
 
+/// Returns whether cargo would create `directory` for a project's outputs.
+pub fn is_cargo_directory(root: &Path, directory: &Path) -> bool {
+    let outputs = || cargo::output_directories(root, &path_variable);
+    has_any(root, &[cargo::MANIFEST]) && outputs().iter().any(|it| target_of(it) == directory)
+}
+
 /// Returns the text of a new file.
 pub fn propose(root: &Path) -> String {
     let proposal = Proposal::new(root, &Project::default());

@@ -168,9 +168,13 @@ impl Connections {
                 .for_mounts(&view.resources.directories, &[]);
             session.guests.end_on_error(sent);
         };
-        let renewal = session
-            .export
-            .renew_loan(view, || is_vacant(session), is_connected, send_paths);
+        let renewal = session.export.renew_loan(
+            view,
+            &self.options.state,
+            || is_vacant(session),
+            is_connected,
+            send_paths,
+        );
         renewal.unwrap_or_else(|error| {
             tracing::debug!(node = session.link.name(), "cannot renew the loan: {error}");
             false

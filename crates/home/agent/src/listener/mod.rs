@@ -6,6 +6,7 @@ mod queries;
 mod retirement;
 mod spread;
 pub(crate) mod stopping;
+mod volumes;
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -553,8 +554,17 @@ impl Listener {
                 }
 
                 let state = &self.connections.options.state;
-                for text in session.export.directory_notices(&request.view, state) {
+                // The request of a spread job's program may come from a restricted node's code.
+                if jailer.is_some() || request.supervisor.is_some() {
+                    request.volumes = Default::default();
+                }
+                let mut notices = session.export.directory_notices(&request.view, state);
+                let obstacle = self.prepare_volumes(&session, &request.volumes, &mut notices);
+                for text in notices {
                     tell(ToDeputy::Notice(text))?;
+                }
+                if let Some(refusal) = obstacle {
+                    return tell(refusal);
                 }
                 let supervisor = jailer
                     .clone()
@@ -610,6 +620,9 @@ impl Listener {
                     session.follow_shell(&job, &request, self.connections.options.shell_warning)
                 {
                     tracing::warn!("shell {pid} gets no warning of other projects: {error}");
+                }
+                if let Err(error) = session.follow_builds(&job, &request, state) {
+                    return refuse(format!("cannot follow the job's build directories: {error}"));
                 }
                 job.recovery.record_in(journal);
                 job.plan_copies(&request, &self.connections.options.state);

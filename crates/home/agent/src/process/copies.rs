@@ -1,15 +1,21 @@
-//! The state of a job whose volumes' files are copied home when it ends.
+//! The state of a job that changes home's directories behind its volumes when it ends: with copies, or by renaming outdated programs.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use afield_confine::copies::BuildDirectory;
 use afield_link::copies::{Listing, Selection};
+use afield_link::resources::DIRECTORIES_MAX;
 use afield_proto::messages::RunRequest;
 use afield_sync::Mutex;
 use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use super::deputies::DeputyEntry;
 use super::job::Job;
+
+/// Maximum size of the questions about home's programs that precede a job, well below what a node accepts.
+const QUESTIONS_BYTES_MAX: usize = 256 << 10;
+const PATTERN_OVERHEAD_BYTES: usize = 64;
 
 /// The node's listing of a selection, or why it has none.
 pub(crate) type Listed = Result<Listing, String>;
@@ -18,6 +24,8 @@ pub(crate) type Listed = Result<Listing, String>;
 pub(crate) struct Copies {
     /// Each selection, and the nearest directory above its volume that existed when the job started.
     pub selections: Vec<(Selection, PathBuf)>,
+    /// Each with the question about home's programs that the node answers unasked.
+    pub builds: Vec<(BuildDirectory, Option<Selection>)>,
     pub state: PathBuf,
     pub umask: u32,
     sender: SyncSender<Listed>,
@@ -29,10 +37,9 @@ pub(crate) struct Copies {
 
 impl Copies {
     pub fn selections(&self) -> Vec<Selection> {
-        self.selections
-            .iter()
-            .map(|(selection, _)| selection.clone())
-            .collect()
+        let questions = self.builds.iter().flat_map(|(_, question)| question);
+        let copied = self.selections.iter().map(|(selection, _)| selection);
+        copied.chain(questions).cloned().collect()
     }
 
     pub fn add_listing(&self, listing: Listed) {
@@ -87,12 +94,14 @@ impl Job {
                 .filter(is_in_volume)
                 .filter_map(with_project),
         );
-        if selections.is_empty() || self.supervisor.is_some() {
+        let builds = self.plan_questions(request, DIRECTORIES_MAX.saturating_sub(selections.len()));
+        if selections.is_empty() && builds.is_empty() || self.supervisor.is_some() {
             return;
         }
-        let (sender, listings) = sync_channel(selections.len());
+        let (sender, listings) = sync_channel(selections.len() + builds.len());
         self.copies.get_or_init(|| Copies {
             selections,
+            builds,
             state: state.into(),
             umask: request.spawn.umask,
             sender,
@@ -101,6 +110,43 @@ impl Job {
             is_interrupted: AtomicBool::new(false),
         });
     }
+
+    /// Returns the build directories in which home has programs, or may get some during a shell. At most `count_max` have a question.
+    fn plan_questions(
+        &self,
+        request: &RunRequest,
+        count_max: usize,
+    ) -> Vec<(BuildDirectory, Option<Selection>)> {
+        let (mut builds, mut bytes) = (Vec::new(), 0);
+        for build in build_directories(request) {
+            let question = build.question();
+            if question.is_some() || self.shell.get().is_some() {
+                let patterns = question.iter().flat_map(|it| &it.patterns);
+                bytes += patterns
+                    .map(|it| it.text.len() + PATTERN_OVERHEAD_BYTES)
+                    .sum::<usize>();
+                let fits = bytes <= QUESTIONS_BYTES_MAX && builds.len() < count_max;
+                builds.push((build, question.filter(|_| fits)));
+            }
+        }
+        builds
+    }
+}
+
+/// Returns those of a job's volumes that it calls build directories.
+pub(crate) fn build_directories(request: &RunRequest) -> Vec<BuildDirectory> {
+    let directories = request.view.resources.directories.iter();
+    directories
+        .filter(|it| it.source.is_none() && request.volumes.builds.contains(&it.target))
+        .map(|volume| BuildDirectory {
+            target: volume.target().to_owned(),
+            copied: request
+                .copies
+                .iter()
+                .find(|it| it.target == volume.target)
+                .cloned(),
+        })
+        .collect()
 }
 
 impl DeputyEntry {

@@ -23,7 +23,7 @@
 //! 10. `peers`: a part's counterparts in the other sessions.
 //! 11. `error`, `parts`: the session's errors, and references to one of its parts.
 //!
-//! The other modules see the whole session. `wiring` builds it, `start` and `joining` add deputies to it, and `rest` keeps it through a break. The dispatchers call
+//! The other modules see the whole session. `wiring` builds it, `start` and `joining` add deputies to it, `builds` follows its jobs' build directories, and `rest` keeps it through a break. The dispatchers call
 //! the parts in the right order: `requests` and `server` for the node's frames, `event_loop` and `from_deputies` for those of
 //! deputies.
 //!
@@ -34,6 +34,7 @@
 //! If all threads that read the link are blocked, as on a stalled mount, more are started. A blocked request
 //! that home must execute in order, such as a deferred write, still stops the session.
 
+mod builds;
 pub(crate) mod calls;
 pub(crate) mod deaths;
 mod error;

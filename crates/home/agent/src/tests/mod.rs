@@ -239,6 +239,7 @@ fn request(program: &str) -> RunRequest {
         holdings: None,
         copies: Vec::new(),
         needs_clock: false,
+        volumes: Default::default(),
         wants_advice: false,
         remedies: None,
         directory: false,

@@ -31,7 +31,7 @@ const EDITOR_CACHES: [&str; 8] = [
     ".DS_Store",
 ];
 
-fn is_among(word: Option<&std::ffi::OsStr>, words: &str) -> bool {
+pub(super) fn is_among(word: Option<&std::ffi::OsStr>, words: &str) -> bool {
     word.is_some_and(|word| words.split(' ').any(|known| word == known))
 }
 

@@ -8,14 +8,18 @@
 //! | It notes them as its own, to tell them from the user's files later. | `record`, `survey` |
 //! | It renames them into place, and follows no link on the way. No file is ever half written. | `stage` |
 //!
+//! `cleaning` notices when the user cleans home's directory, and `programs` renames the programs there that a job has rebuilt.
+//!
 //! A restricted node can change the working tree meanwhile, so its files are staged in afield's state directory, which no grant
 //! covers. Each must be one that a job could create itself.
 
 mod automatic;
 mod changes;
+mod cleaning;
 mod kinds;
 mod listing;
 mod obstacles;
+mod programs;
 mod record;
 mod requested;
 mod stage;
@@ -34,8 +38,10 @@ use afield_view::{Access, Guard};
 
 use self::listing::Entries;
 pub use automatic::copy_changes;
+pub use cleaning::{Purpose, claim_of, is_marked, mark_directory, note_directory};
+pub use programs::{BuildDirectory, Judge};
 pub use requested::{Copied, Outcome, copy_requested};
-pub use survey::{Cleaning, has_other_files, is_copy, note_directory};
+pub use survey::{has_other_files, is_copy};
 
 /// Sends a request to the node, and waits for its reply.
 pub type Source<'a> = &'a dyn Fn(CopyRequest) -> Result<CopyReply, Cause>;
@@ -138,6 +144,8 @@ pub enum Cause {
     State(PathBuf, #[source] io::Error),
     #[error("{} is damaged, or from a newer afield: upgrade afield, or remove that file and the copies", .0.display())]
     Format(PathBuf),
+    #[error(transparent)]
+    Cleans(#[from] afield_link::secure::files::FileError),
     #[error("another copy to that directory has not finished: try again afterwards")]
     Locked,
 }

@@ -12,14 +12,13 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use afield_link::copies::{Entry, EntryKind, Selection};
-use afield_view::notice_history::NoticeHistory;
 
+use super::cleaning::note_directory;
 use super::kinds::is_for_editor;
 use super::listing::{Checked, Entries};
 use super::obstacles::{Obstacles, check_writable, nearest_existing};
 use super::record::{Copies, Locked, Record, Version, now};
 use super::stage::{Skipped, Stage, draft_name, leave_out};
-use super::survey::note_directory;
 use super::{Cause, CopyError, Destination, Source, at, existing, place};
 use crate::no_follow;
 
@@ -69,11 +68,12 @@ pub fn copy_requested(
         stage.files.retain(|member, _| plan.entries.contains_key(member));
         date_results(&plan, &mut stage)?;
         let recorded = record(&plan, &stage);
+        // The copies would conceal a clean, and the next one may remove only them.
+        note_directory(plan.volume, home.state).map_err(at(plan.volume))?;
         stage.install(&plan.entries, |_| true)?;
         let saved = recorded.and_then(|mut locked| locked.save());
         outcome.unrecorded.extend(saved.err());
-        // The next job can then tell whether the directory has been cleaned. This user knows that the volume has files.
-        note_directory(plan.volume, home.node, &NoticeHistory::new(home.state));
+        note_directory(plan.volume, home.state).map_err(at(plan.volume))?;
 
         let sizes = stage.files.values().map(|file| file.status.len());
         outcome.copied.push(Copied {

@@ -1,4 +1,4 @@
-//! Examines home's directory behind a volume: which files are afield's copies, and what has become of the directory.
+//! Examines home's directory behind a volume, to tell afield's copies from the user's files.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -6,9 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use afield_view::notice_history::NoticeHistory;
-use afield_view::volumes::hidden_directory;
-
+use super::cleaning::CACHE_TAG;
 use super::kinds::is_editor_cache;
 use super::record::{Record, Version};
 use super::stage::DRAFT_PREFIX;
@@ -73,7 +71,10 @@ pub(super) fn find_other(
         for entry in existing(path.read_dir())?.into_iter().flatten() {
             let name = entry?.file_name();
             let inner = member.join(&name);
-            if !is_editor_cache(&inner) && !name.as_bytes().starts_with(DRAFT_PREFIX.as_bytes()) {
+            if inner != *CACHE_TAG
+                && !is_editor_cache(&inner)
+                && !name.as_bytes().starts_with(DRAFT_PREFIX.as_bytes())
+            {
                 pending.push(inner);
             }
 
@@ -84,50 +85,4 @@ pub(super) fn find_other(
         }
     }
     Ok(None)
-}
-
-/// A change to home's directory with which the user may have meant to clean the volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cleaning {
-    Removed,
-    /// It has lost all that `rm -rf DIR/*` removes.
-    Emptied,
-}
-
-/// Remembers the state of home's `directory` for the jobs on `node`. Returns whether it has been cleaned since the last call.
-pub fn note_directory(directory: &Path, node: &str, history: &NoticeHistory) -> Option<Cleaning> {
-    let compare = || {
-        let identity = hidden_directory(directory)?.map(|it| format!("{} {}", it.inode, it.birth_ns));
-        let mut current = Vec::from_iter(identity);
-        // A directory that cannot be listed is not known to be empty.
-        if !current.is_empty() && has_visible_entry(directory).unwrap_or(true) {
-            current.push("filled".into());
-        }
-
-        let subject = format!("behind {node} {}", afield_text::shown_path(directory));
-        let former = history.replace(&subject, &current).map_err(io::Error::other)?;
-        io::Result::Ok(match former.first() {
-            None => None,
-            identity if identity != current.first() => Some(Cleaning::Removed),
-            Some(_) => (former.len() > current.len()).then_some(Cleaning::Emptied),
-        })
-    };
-    compare().unwrap_or_else(|error| {
-        tracing::debug!(
-            "cannot tell whether {} has been cleaned: {error}",
-            directory.display()
-        );
-        None
-    })
-}
-
-/// Editors recreate their own files at once, so those do not count.
-fn has_visible_entry(directory: &Path) -> io::Result<bool> {
-    for entry in directory.read_dir()? {
-        let name = entry?.file_name();
-        if !name.as_bytes().starts_with(b".") && !is_editor_cache(name.as_ref()) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

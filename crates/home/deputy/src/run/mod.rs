@@ -73,6 +73,7 @@ pub struct Job {
     pub copies: Vec<afield_link::copies::Selection>,
     /// Whether the job must not start if the node's clock is too far ahead.
     pub needs_clock: bool,
+    pub volumes: afield_proto::messages::VolumeChoices,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
     pub remedies: Option<afield_proto::messages::Remedies>,
@@ -99,6 +100,8 @@ pub enum AlternativeStart {
     Requeue,
     /// Start the job without [`Job::needs_clock`], or not at all. Holds the message about the node's clock.
     ClockAhead(String),
+    /// Start the job with a choice for each of these volumes in [`Job::volumes`], or not at all.
+    Outlasted(Vec<afield_proto::messages::Outlasted>),
 }
 
 /// Why a job was not started.
@@ -473,6 +476,7 @@ impl Attempt<'_> {
             holdings: self.job.holdings.clone(),
             copies: self.job.copies.clone(),
             needs_clock: self.job.needs_clock,
+            volumes: self.job.volumes.clone(),
             wants_advice: self.job.wants_advice,
             remedies: self.job.remedies.clone(),
             directory: snapshot.directory_fd.is_some(),
@@ -529,6 +533,9 @@ impl Attempt<'_> {
             ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
             ToDeputy::DeviceBusy(why) => return Err(RunError::DeviceBusy(why)),
             ToDeputy::ClockAhead(why) => return Err(RunError::Instead(AlternativeStart::ClockAhead(why))),
+            ToDeputy::Outlasted(volumes) => {
+                return Err(RunError::Instead(AlternativeStart::Outlasted(volumes)));
+            }
             ToDeputy::NeedsPrompt(why) => return Err(RunError::NeedsPrompt(why)),
             _ => return Err(RunError::Answer),
         };

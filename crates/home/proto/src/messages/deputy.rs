@@ -77,6 +77,8 @@ pub enum ToDeputy {
     DeviceBusy(String),
     /// The job was [`Refused`](Self::Refused) because the node's clock is too far ahead.
     ClockAhead(String),
+    /// The job was [`Refused`](Self::Refused) because it has no choice for these volumes.
+    Outlasted(Vec<super::Outlasted>),
     /// The guest has exited. Wait until no file can get an earlier time than this one.
     AwaitClock {
         /// Since 1970.

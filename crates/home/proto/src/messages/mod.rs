@@ -8,6 +8,7 @@
 mod deputy;
 mod requests;
 mod supervisor;
+mod volumes;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,10 @@ pub use self::requests::{
     Answer, Holdings, ProjectSettings, Recovery, Remedies, Request, Retirement, RunRequest, SANDBOXES_MAX,
 };
 pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage, ToSupervisor};
+pub use self::volumes::{Outlasted, VolumeChoices};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 50;
+pub const PROTOCOL: u32 = 51;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -204,6 +204,7 @@ pub struct RunRequest {
     pub copies: Vec<afield_link::copies::Selection>,
     /// Whether the job must not start if the node's clock is too far ahead.
     pub needs_clock: bool,
+    pub volumes: super::VolumeChoices,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
     /// `None` if the job gets no hints at all.

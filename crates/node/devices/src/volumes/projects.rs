@@ -10,7 +10,7 @@ use std::path::Path;
 use afield_link::resources::{DIRECTORIES_MAX, Project, Volume};
 use afield_linux::atomic_file::{self, Options};
 
-use super::{DATA, VolumeError, Volumes, at, describe_folder, forget, read_record};
+use super::{DATA, VolumeError, Volumes, aside, at, describe_folder, forget, read_record};
 
 const PROJECT: &str = "project";
 
@@ -20,12 +20,12 @@ impl Volumes {
         for (target, project) in claims.iter().take(DIRECTORIES_MAX) {
             let folder = self.folder(target.as_ref());
             let recorded = read(&folder)?;
-            let is_new = !recorded.is_some_and(|it| it.is_same(*project))
-                && fs::read_dir(folder.join(DATA))
-                    .map_err(at(&folder))?
-                    .next()
-                    .is_none();
-            if is_new || recorded.is_none() {
+            let is_empty = fs::read_dir(folder.join(DATA))
+                .map_err(at(&folder))?
+                .next()
+                .is_none();
+            let is_new = is_empty && !recorded.is_some_and(|it| it.is_same(*project));
+            if is_new || recorded.is_none_or(|it| is_empty && it.cleaned_ns < project.cleaned_ns) {
                 write(&folder, *project).map_err(at(&folder))?;
             }
 
@@ -78,7 +78,11 @@ impl Volumes {
             {
                 Err(VolumeError::NotEmpty)
             }
-            renamed => renamed.and_then(|()| forget(&old)).map_err(at(&old)),
+            renamed => {
+                renamed.map_err(at(&old))?;
+                aside::hand_over(&old, &new)?;
+                forget(&old).map_err(at(&old))
+            }
         }
     }
 }
@@ -99,18 +103,25 @@ fn parse(text: &str) -> Option<Project> {
         inode: words.next()?.parse().ok()?,
         birth_ns: words.next()?.parse().ok()?,
         mount_levels: words.next().map(str::parse).transpose().ok()?,
+        cleaned_ns: words.next().map_or(Ok(0), str::parse).ok()?,
     })
 }
 
-fn write(folder: &Path, project: Project) -> io::Result<()> {
-    let mount = project
-        .mount_levels
-        .map(|levels| format!(" {levels}"))
-        .unwrap_or_default();
-    let text = format!(
-        "{} {} {}{mount}\n",
-        project.levels, project.inode, project.birth_ns
-    );
+pub(super) fn text_of(project: Project) -> String {
+    let Project {
+        levels,
+        inode,
+        birth_ns,
+        mount_levels,
+        cleaned_ns,
+    } = project;
+    // Home always finds a mount point, if only the root.
+    let rest = mount_levels.map(|levels| format!(" {levels} {cleaned_ns}"));
+    format!("{levels} {inode} {birth_ns}{}\n", rest.unwrap_or_default())
+}
+
+pub(super) fn write(folder: &Path, project: Project) -> io::Result<()> {
+    let text = text_of(project);
     atomic_file::replace(&folder.join(PROJECT), text.as_bytes(), Options::PLAIN.synced())
 }
 

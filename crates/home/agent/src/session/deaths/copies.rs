@@ -1,4 +1,4 @@
-//! Copies the files that `copy` in `afield.toml` selects, between a job's exit and its deputy's.
+//! Copies the files that `copy` in `afield.toml` selects, and renames home's outdated programs, between a job's exit and its deputy's.
 //!
 //! The exit has been recorded by then, so nothing that goes wrong here changes the job's status. The copy has a thread of its
 //! own, and delays no other job.
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_confine::copies::{Cause, CopyError, Destination, copy_changes, has_other_files};
+use afield_confine::copies::{Cause, CopyError, Destination, copy_changes, has_other_files, note_directory};
 use afield_link::copies::{CopyReply, CopyRequest};
 use afield_link::wire::presentable;
 use afield_proto::messages::ToDeputy;
@@ -123,13 +123,18 @@ impl Copier {
                 }
                 .to_string()
             };
+            let note = || {
+                note_directory(target, &copies.state)
+                    .err()
+                    .map(|it| failure(it.into()))
+            };
             match self.wait(copies, listings) {
                 // A copy would bring back a project that the user has just removed.
                 Ok(Ok(_)) if !project.exists() => continue,
                 Ok(Ok(listing)) => {
                     // The copies would conceal that the user has emptied the directory during the job.
                     if !listing.entries.is_empty() {
-                        notices.extend(self.export.note_copies(target, &copies.state));
+                        notices.extend(note());
                     }
                     notices.extend(copy_changes(home, &source, selection, listing));
                 }
@@ -137,13 +142,24 @@ impl Copier {
                 // The next listing would be taken for the wrong selection.
                 Err(cause) => return [notices, vec![failure(cause)]].concat(),
             }
-            notices.extend(self.export.note_copies(target, &copies.state));
+            notices.extend(note());
+        }
+
+        for (build, question) in &copies.builds {
+            let answered = match question.as_ref().map(|it| (it, self.wait(copies, listings))) {
+                Some((question, Ok(Ok(listing)))) => Some((question, listing)),
+                Some((_, Err(cause))) => return [notices, vec![build.failure(cause)]].concat(),
+                // Asking again gives the reason, if that lasts.
+                Some((_, Ok(Err(_)))) | None => None,
+            };
+            notices.extend(self.export.retire_programs(build, home, &source, answered));
         }
         notices
     }
 
     fn ask(&self, copies: &Copies, request: CopyRequest) -> Result<CopyReply, Cause> {
         self.check_time()?;
+        tracing::debug!("a job's end waits for a volume's files");
         let (sender, replies) = channel();
         // The receiver is gone if the wait has ended.
         let sent = self

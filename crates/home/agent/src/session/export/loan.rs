@@ -1,5 +1,6 @@
 //! Home's record of the node's directories that a session has, which its next job renews or replaces.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use afield_link::resources::{Claims, NodeResources, Volume};
@@ -25,8 +26,8 @@ struct State {
     resources: Arc<NodeResources>,
     /// `None` if home does not know what the sandbox has mounted.
     stamp: Option<Stamp>,
-    /// Set once the volumes are known to belong to the directories in `stamp`.
-    owns_volumes: bool,
+    /// The claims that the volumes are known to satisfy.
+    settled: Claims,
     /// The claims that went with the volumes' replacement, until a job reports their result.
     claimed: Option<Claimed>,
 }
@@ -39,7 +40,7 @@ impl State {
         Self {
             resources: Arc::new(view.resources.clone()),
             stamp: Some(Stamp::of(view)),
-            owns_volumes: false,
+            settled: Claims::new(),
             claimed: None,
         }
     }
@@ -60,16 +61,16 @@ impl Loan {
         Arc::clone(&self.state.lock().resources)
     }
 
-    pub(super) fn owns_volumes(&self) -> bool {
-        self.state.lock().owns_volumes
+    pub(super) fn settled(&self) -> Claims {
+        self.state.lock().settled.clone()
     }
 
     pub(super) fn take_claimed(&self) -> Option<Claimed> {
         self.state.lock().claimed.take()
     }
 
-    pub(super) fn set_owns_volumes(&self, owns_volumes: bool) {
-        self.state.lock().owns_volumes = owns_volumes;
+    pub(super) fn settle(&self, claims: Claims) {
+        self.state.lock().settled = claims;
     }
 }
 
@@ -84,6 +85,7 @@ impl Export {
     pub(crate) fn renew_loan(
         &self,
         view: &View,
+        state_directory: &Path,
         is_vacant: impl Fn() -> bool,
         is_connected: bool,
         send_paths: impl FnOnce(),
@@ -108,7 +110,7 @@ impl Export {
 
         loan.state.lock().stamp = None;
         // After a failure, the job tries again, and tells the user.
-        let claims = claims_of(&view.resources).ok();
+        let claims = claims_of(&view.resources, state_directory).ok();
         send_paths();
         let volumes = view.resources.directories.clone();
         let Some(answer) = node.replace_volumes(volumes, claims.clone().unwrap_or_default())? else {

@@ -8,8 +8,11 @@ pub(crate) mod delegation;
 pub(crate) mod loan;
 mod mounts;
 pub(crate) mod node_directories;
+mod programs;
 mod unused_volumes;
 mod volume_projects;
+
+pub(crate) use volume_projects::VolumeError;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -44,6 +44,12 @@ impl NodeLink {
         self.writer.status()?.peer_wall_ms?.try_into().ok()
     }
 
+    /// Returns how far the node's clock is ahead, or a little less.
+    pub(crate) fn lead_ms(&self) -> i64 {
+        let pinged = self.pinged_ms().map(|node_ms| node_ms.saturating_sub(now_ms()));
+        pinged.or(self.clock.skew().map(Skew::ahead_ms)).unwrap_or(0)
+    }
+
     fn may_have_skew(&self) -> bool {
         let is_ahead = |time_ms| Skew::of(time_ms, i64::MIN..=now_ms()).is_some();
         self.clock.skew().is_some() || self.pinged_ms().is_some_and(is_ahead)
