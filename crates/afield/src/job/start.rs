@@ -18,7 +18,7 @@ use afield_view::notice_history::NoticeHistory;
 use super::at_home::{execute, natively, spread, supervised};
 use super::plan::Plan;
 use super::queue::{self, Assignment};
-use super::{devices, gradle, nested, periodic, preflight, remedies, retry, summary, view};
+use super::{cleaning, devices, gradle, nested, periodic, preflight, remedies, retry, summary, view};
 use crate::config::{Settings, Source, Target};
 use crate::contact::choice::resolve_any;
 use crate::failure::Failure;
@@ -127,6 +127,8 @@ fn job(
     view::share_temporary(settings, std::iter::once(&node.place))?;
     git::cross_mount_points(&view.resources);
 
+    // This may make home's directories, which the container's settings describe.
+    let volumes = cleaning::prepare(plan)?;
     let description = describe(plan, &node.name)?;
     let mut containment =
         (plan.container.as_ref()).map(|it| it.containment(&mut view, plan.project.as_deref(), description));
@@ -159,9 +161,9 @@ fn job(
             .map(|root| ProjectVolumes {
                 root: root.into(),
                 targets: plan.project_volumes.iter().map(Into::into).collect(),
-                builds: None,
             }),
         needs_clock: !plan.project_volumes.is_empty(),
+        volumes,
         wants_advice: !plan.reports.quiet && io::stderr().is_terminal(),
         rerun: (plan.retries > 0 || has_checkpoints).then(|| Policy {
             automatic: has_checkpoints,
@@ -199,13 +201,8 @@ fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
                 refuse_builds(plan, &why)?;
                 job.needs_clock = false;
             }
-            AlternativeStart::WithBuildDirectories => {
-                let Some(project) = job.project_volumes.as_mut().filter(|it| it.builds.is_none()) else {
-                    bail!("the agent has asked for the build directories in vain: run `afield agent stop`");
-                };
-                let volumes = Vec::from_iter(plan.copies.iter().map(|it| it.target.clone().into()));
-                let builds = proposal::build_directories(project.root.as_ref(), &volumes);
-                project.builds = Some(builds.into_iter().map(Into::into).collect());
+            AlternativeStart::Outlasted(volumes) => {
+                cleaning::decide(plan, &job.place_name, &volumes, &mut job.volumes)?;
             }
             AlternativeStart::Requeue => {
                 let assigned = devices::place(plan)?;

@@ -115,6 +115,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         copies: Vec::new(),
         project_volumes: None,
         needs_clock: false,
+        volumes: Default::default(),
         wants_advice: false,
         remedies: None,
         rerun: Some(Policy {

@@ -6,6 +6,7 @@ mod queries;
 mod retirement;
 mod spread;
 pub(crate) mod stopping;
+mod volumes;
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -40,7 +41,6 @@ use crate::process::advice::Adviser;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::{Supervisor, SupervisorOptions};
-use crate::session::export::seeds::SeedError;
 use crate::session::{Session, start};
 use crate::stats::now_ms;
 use crate::threads::small_thread;
@@ -554,8 +554,17 @@ impl Listener {
                 }
 
                 let state = &self.connections.options.state;
-                for text in session.export.directory_notices(&request.view, state) {
+                // The request of a spread job's program may come from a restricted node's code.
+                if jailer.is_some() || request.supervisor.is_some() {
+                    request.volumes = Default::default();
+                }
+                let mut notices = session.export.directory_notices(&request.view, state);
+                let obstacle = self.prepare_volumes(&session, &request.volumes, &mut notices);
+                for text in notices {
                     tell(ToDeputy::Notice(text))?;
+                }
+                if let Some(refusal) = obstacle {
+                    return tell(refusal);
                 }
                 let supervisor = jailer
                     .clone()
@@ -563,10 +572,8 @@ impl Listener {
                 if supervisor.is_none() {
                     // A client that has gone fails the next message too.
                     let say = |text| drop(tell(ToDeputy::Notice(text)));
-                    match session.export.seed_volumes(&request, state, &say) {
-                        Ok(()) => {}
-                        Err(SeedError::UnknownBuilds) => return tell(ToDeputy::NeedsBuildDirectories),
-                        Err(error) => return refuse(error.to_string()),
+                    if let Err(error) = session.export.seed_volumes(&request, state, &say) {
+                        return refuse(error.to_string());
                     }
                 }
                 if request.supervisor.is_none() {
@@ -620,6 +627,9 @@ impl Listener {
                     session.follow_shell(&job, &request, self.connections.options.shell_warning)
                 {
                     tracing::warn!("shell {pid} gets no warning of other projects: {error}");
+                }
+                if let Err(error) = session.follow_builds(&job, &request, state) {
+                    return refuse(format!("cannot follow the job's build directories: {error}"));
                 }
                 job.recovery.record_in(journal);
                 if let Err(error) = session.export.send_placeholders(&job, &request, state) {

@@ -240,6 +240,7 @@ fn request(program: &str) -> RunRequest {
         copies: Vec::new(),
         project_volumes: None,
         needs_clock: false,
+        volumes: Default::default(),
         wants_advice: false,
         remedies: None,
         directory: false,

@@ -12,15 +12,19 @@
 //! Files also go the other way (`sending`): a new volume starts with home's results (`seeds`), and git must find the files that it
 //! tracks on both sides (`tracked`).
 //!
+//! `cleaning` notices when the user cleans home's directory, and `programs` renames the programs there that a job has rebuilt.
+//!
 //! A restricted node can change the working tree meanwhile, so its files are staged in afield's state directory, which no grant
 //! covers. Each must be one that a job could create itself.
 
 mod automatic;
 mod changes;
+mod cleaning;
 mod kept;
 mod kinds;
 mod listing;
 mod obstacles;
+mod programs;
 mod record;
 mod requested;
 mod seeds;
@@ -42,9 +46,11 @@ use afield_view::{Access, Guard};
 
 use self::listing::Entries;
 pub use automatic::copy_changes;
+pub use cleaning::{Purpose, claim_of, is_marked, mark_directory, note_directory, note_own_change};
+pub use programs::{BuildDirectory, Judge};
 pub use requested::{Copied, Outcome, copy_requested};
 pub use seeds::{has_seeds, seed, withhold_results};
-pub use survey::{Cleaning, has_other_files, is_copy, note_directory};
+pub use survey::{has_other_files, is_copy};
 pub use tracked::{Members, exchange_tracked, has_changed, send_tracked};
 
 /// Sends a request to the node, and waits for its reply.
@@ -150,6 +156,8 @@ pub enum Cause {
     State(PathBuf, #[source] io::Error),
     #[error("{} is damaged, or from a newer afield: upgrade afield, or remove that file and the copies", .0.display())]
     Format(PathBuf),
+    #[error(transparent)]
+    Cleans(#[from] afield_link::secure::files::FileError),
     #[error("another copy to that directory has not finished: try again afterwards")]
     Locked,
 }

@@ -13,15 +13,14 @@ use std::path::{Path, PathBuf};
 
 use afield_link::copies::{Entry, EntryKind, Selection, VolumeIdentity};
 use afield_text::{printable, shell_word};
-use afield_view::notice_history::NoticeHistory;
 
+use super::cleaning::note_directory;
 use super::kept::keep;
 use super::kinds::is_for_editor;
 use super::listing::{Checked, Entries};
 use super::obstacles::{Obstacles, check_writable, nearest_existing};
 use super::record::{Copies, Locked, Record, Version, now};
 use super::stage::{Skipped, Stage, draft_name, leave_out};
-use super::survey::note_directory;
 use super::{Cause, CopyError, Destination, Source, at, existing, place};
 use crate::no_follow;
 
@@ -76,12 +75,13 @@ pub fn copy_requested(
         date_results(&plan, &mut stage)?;
         let to_keep = endangered(&plan, &stage);
         let recorded = record(&plan, &stage);
+        // The copies would conceal a clean, and the next one may remove only them.
+        note_directory(plan.volume, home.state).map_err(at(plan.volume))?;
         keep(home, plan.volume, &to_keep, &mut outcome.notices)?;
         stage.install(&plan.entries, |_| true)?;
         let saved = recorded.and_then(|mut locked| locked.save());
         outcome.unrecorded.extend(saved.err());
-        // The next job can then tell whether the directory has been cleaned. This user knows that the volume has files.
-        note_directory(plan.volume, home.node, &NoticeHistory::new(home.state));
+        note_directory(plan.volume, home.state).map_err(at(plan.volume))?;
 
         for member in stage.growing.iter().filter(|it| stage.files.contains_key(*it)) {
             let path = shell_word(&plan.volume.join(member));

@@ -75,6 +75,7 @@ pub struct Job {
     pub project_volumes: Option<afield_proto::messages::ProjectVolumes>,
     /// Whether the job must not start if the node's clock is too far ahead.
     pub needs_clock: bool,
+    pub volumes: afield_proto::messages::VolumeChoices,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
     pub remedies: Option<afield_proto::messages::Remedies>,
@@ -101,8 +102,8 @@ pub enum AlternativeStart {
     Requeue,
     /// Start the job without [`Job::needs_clock`], or not at all. Holds the message about the node's clock.
     ClockAhead(String),
-    /// Start the job with the build directories in [`Job::project_volumes`].
-    WithBuildDirectories,
+    /// Start the job with a choice for each of these volumes in [`Job::volumes`], or not at all.
+    Outlasted(Vec<afield_proto::messages::Outlasted>),
 }
 
 /// Why a job was not started.
@@ -478,6 +479,7 @@ impl Attempt<'_> {
             copies: self.job.copies.clone(),
             project_volumes: self.job.project_volumes.clone(),
             needs_clock: self.job.needs_clock,
+            volumes: self.job.volumes.clone(),
             wants_advice: self.job.wants_advice,
             remedies: self.job.remedies.clone(),
             directory: snapshot.directory_fd.is_some(),
@@ -534,8 +536,8 @@ impl Attempt<'_> {
             ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
             ToDeputy::DeviceBusy(why) => return Err(RunError::DeviceBusy(why)),
             ToDeputy::ClockAhead(why) => return Err(RunError::Instead(AlternativeStart::ClockAhead(why))),
-            ToDeputy::NeedsBuildDirectories => {
-                return Err(RunError::Instead(AlternativeStart::WithBuildDirectories));
+            ToDeputy::Outlasted(volumes) => {
+                return Err(RunError::Instead(AlternativeStart::Outlasted(volumes)));
             }
             ToDeputy::NeedsPrompt(why) => return Err(RunError::NeedsPrompt(why)),
             _ => return Err(RunError::Answer),

@@ -206,6 +206,7 @@ pub struct RunRequest {
     pub project_volumes: Option<ProjectVolumes>,
     /// Whether the job must not start if the node's clock is too far ahead.
     pub needs_clock: bool,
+    pub volumes: super::VolumeChoices,
     /// Whether the job has a terminal that shows its progress, and hints about its speed.
     pub wants_advice: bool,
     /// `None` if the job gets no hints at all.
@@ -227,9 +228,6 @@ pub struct ProjectVolumes {
     pub root: OsString,
     /// Those in which git must find its tracked files.
     pub targets: Vec<OsString>,
-    /// The build directories among the volumes with copies. The search is slow, so it is made only once the agent
-    /// [needs them](super::ToDeputy::NeedsBuildDirectories).
-    pub builds: Option<Vec<OsString>>,
 }
 
 /// The settings with which a job [holds files](afield_link::deferred).

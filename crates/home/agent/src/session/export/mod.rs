@@ -8,10 +8,13 @@ pub(crate) mod delegation;
 pub(crate) mod loan;
 mod mounts;
 pub(crate) mod node_directories;
-pub(crate) mod seeds;
+mod programs;
+mod seeds;
 mod tracked_files;
 mod unused_volumes;
 mod volume_projects;
+
+pub(crate) use volume_projects::VolumeError;
 
 use std::path::Path;
 use std::sync::Arc;

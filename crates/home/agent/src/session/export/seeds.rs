@@ -15,16 +15,10 @@ use afield_text::{printable, shell_word};
 use super::Export;
 use crate::process::copies::selections_of;
 
+/// A failed transfer, and the command that does without the results.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SeedError {
-    #[error("the request does not say which volumes are build directories")]
-    UnknownBuilds,
-    /// Holds the command that does without the results.
-    #[error(
-        "a new volume must start with the results that home has: {0}; to start with an empty one, run `{1}`"
-    )]
-    Copy(CopyError, String),
-}
+#[error("a new volume must start with the results that home has: {0}; to start with an empty one, run `{1}`")]
+pub(crate) struct SeedError(CopyError, String);
 
 /// The paths of the volumes that were new at a session's last claim, and that no job has since started with.
 #[derive(Debug, Default)]
@@ -45,21 +39,14 @@ impl Export {
         state: &Path,
         say: &dyn Fn(String),
     ) -> Result<(), SeedError> {
-        let (unseeded, Some(project)) = (&self.confinement.loan().unseeded.0, &request.project_volumes)
-        else {
-            return Ok(());
-        };
-
+        let unseeded = &self.confinement.loan().unseeded.0;
         for selection in selections_of(request) {
             let is_new = unseeded.lock().contains(&selection.target);
-            if is_new
-                && has_seeds(selection, state)
-                && !(project.builds.as_ref().ok_or(SeedError::UnknownBuilds)?).contains(&selection.target)
-            {
+            if is_new && !request.volumes.builds.contains(&selection.target) && has_seeds(selection, state) {
                 let home = self.destination(state, request.spawn.umask);
                 seed(home, &|request| self.ask_for_copy(request), selection, say).map_err(|error| {
                     let [node, path] = [home.node.as_ref(), selection.target.as_ref()].map(shell_word);
-                    SeedError::Copy(
+                    SeedError(
                         error,
                         printable(&format!("afield node volumes {node} --remove {path}")),
                     )

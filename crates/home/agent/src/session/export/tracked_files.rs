@@ -9,10 +9,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use afield_confine::copies::{Cause, CopyError, Source, exchange_tracked, has_changed, send_tracked};
+use afield_confine::copies::{
+    Cause, CopyError, Source, exchange_tracked, has_changed, note_directory, note_own_change, send_tracked,
+};
 use afield_git::GitError;
 use afield_git::tracked::Tracked;
 use afield_link::copies::CopyReply;
+use afield_link::secure::files::FileError;
 use afield_link::wire::presentable;
 use afield_proto::messages::RunRequest;
 use afield_text::{printable, shell_word};
@@ -139,13 +142,15 @@ impl Export {
             });
         }
 
-        let existed = volume.exists();
-        notices.extend(self.note_copies(volume, &files.state));
+        let failure = |error: FileError| CopyError {
+            path: volume.clone(),
+            cause: error.into(),
+        };
+        note_directory(volume, &files.state).map_err(failure)?;
         let home = self.destination(&files.state, files.umask);
         let members = [&agreed.survey.volumes[position].members, &covered.members];
         let received = exchange_tracked(home, source, volume, members, agreed.time, notices);
-        // If this has emptied the directory, the user has not.
-        notices.extend(self.note_copies(volume, &files.state).filter(|_| !existed));
+        note_own_change(volume, &files.state).map_err(failure)?;
 
         agreed.has_received |= !received?.is_empty() && covered.example.is_some();
         Ok(())
