@@ -224,7 +224,7 @@ fn send_start(
     let supervisor = entry.job_record.supervisor.as_ref();
     request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
-    if let Some(copies) = entry.copies().filter(|it| !it.selections.is_empty()) {
+    if let Some(copies) = entry.copies().filter(|it| !it.selections().is_empty()) {
         session.link.node().list_at_exit(pid, copies.selections())?;
     }
 
