@@ -23,10 +23,10 @@ is_silent afield run --on home true
 git worktree add -q --detach ../side; git worktree add -q --detach ../older HEAD~
 afield init --approve
 printf '%s\n' 'contain = true' 'volumes = ["build", "more"]' >afield.toml; git commit -qam more; afield init --approve
-(cd ../older; says 'older/afield.toml is missing' job touch more/file; test ! -e more)
+(cd ../older; says 'older/afield.toml is missing' job touch more/file; test ! -e more/file)
 (
     cd ../side; git checkout -q "$(git -C ../main rev-parse HEAD)"; job touch more/file
-    git checkout -q HEAD~2; job test -e more/file; test ! -e more
+    git checkout -q HEAD~2; job test -e more/file; test ! -e more/file
 )
 
 # An earlier release has recorded no options. The first job with the approved contents does.

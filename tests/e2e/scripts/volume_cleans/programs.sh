@@ -34,6 +34,8 @@ before=$(waits); job true; test -e build/app -a -e build/debug/app
 equal "$(waits)" "$before"
 job 'cp /bin/false build/app'; test ! -e build/app -a -e build/debug/app
 
-# Home begins to track a program while a job builds it.
-hold 'cp /bin/false build/debug/app'; git add -f build/debug/app; release
-test -e build/debug/app
+# Home begins to track a program while a job builds it. It is overwritten like any tracked file, and the job fails.
+hold 'cp /bin/false build/debug/app'; git add -f build/debug/app
+status=0; release || status=$?
+equal $status 125
+cmp /bin/false build/debug/app; test ! -e build/debug/app.outdated-2

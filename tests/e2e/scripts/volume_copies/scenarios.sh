@@ -330,7 +330,7 @@ checkouts() {
     is_clean() { expect "$("$@" git status --porcelain -uno)" ''; }
     git init -q -b main
     approve ''
-    mkdir w
+    mkdir -p w
     echo '*.o' > w/.gitignore
     git add .
     git commit -qm first
@@ -358,6 +358,8 @@ checkouts() {
     release
     test ! -e v/tools/release.sh
 
+    # As natively, git has removed the directory with its last file.
+    run mkdir v
     hold 'cd ..' 'echo >> afield.toml; git commit -qam edit; rm -r v/*; git restore -s @~ afield.toml'
     git switch -qc other topic
     release
