@@ -41,7 +41,7 @@ pub(super) enum Removed {
     },
 }
 
-/// What a request that names a removed volume needs.
+/// The way to answer a request that names a removed volume.
 #[derive(Debug)]
 pub enum Verdict {
     Reply(Result<Vec<u8>, Errno>),
