@@ -3,6 +3,7 @@
 //! A build directory starts empty. Any other volume may have the only copy of a result, so the user decides.
 
 use std::cell::LazyCell;
+use std::fmt::Display;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
@@ -10,6 +11,7 @@ use afield_confine::copies::{Purpose, mark_directory};
 use afield_proto::messages::{Outlasted, VolumeChoices};
 use afield_proto::print_notice;
 use afield_text::{printable, shell_word, shown_path};
+use afield_view::volumes::{project_at, project_of};
 
 use super::plan::Plan;
 use crate::config::PathBase;
@@ -31,8 +33,17 @@ pub(super) fn prepare(plan: &Plan) -> Result<VolumeChoices, Failure> {
             true => Purpose::Build,
             false => Purpose::Results,
         };
-        let purpose = mark_directory(volume, &plan.settings.state, recognize)
-            .map_err(|error| failure!("cannot watch {} for a clean at home: {error}", shown_path(volume)))?;
+        let failed = |error: &dyn Display| {
+            failure!("cannot watch {} for a clean at home: {error}", shown_path(volume))
+        };
+        // A volume in `~/.cache` belongs to no project.
+        let project = match volume.strip_prefix(root) {
+            Ok(inner) => project_at(volume, inner.iter().count()),
+            Err(_) => project_of(volume),
+        };
+        let project = project.map_err(|error| failed(&error))?;
+        let purpose = mark_directory(volume, project, &plan.settings.state, recognize)
+            .map_err(|error| failed(&error))?;
         if purpose != Purpose::Results {
             choices.builds.push(volume.into());
         }

@@ -19,10 +19,14 @@ pub fn project_of(target: &Path) -> io::Result<Project> {
     let above = || target.ancestors().skip(1);
     let named = above().position(|root| project_file::names(root, target).unwrap_or(false));
     let skipped = named.unwrap_or_else(|| above().take_while(|path| !path.exists()).count());
-    let levels: u16 = (skipped + 1).try_into().map_err(io::Error::other)?;
+    project_at(target, skipped + 1)
+}
 
+/// Identifies the project that is so many `levels` above a volume.
+pub fn project_at(target: &Path, levels: usize) -> io::Result<Project> {
+    let levels: u16 = levels.try_into().map_err(io::Error::other)?;
     let is_mounted = |levels: &u16| is_mount_point(target, *levels);
-    let depth = u16::try_from(above().count()).unwrap_or(u16::MAX);
+    let depth = u16::try_from(target.ancestors().skip(1).count()).unwrap_or(u16::MAX);
     Ok(Project {
         mount_levels: (levels..=depth).find(is_mounted),
         ..identify(target, levels)?

@@ -18,6 +18,7 @@
 mod aside;
 mod duplicates;
 mod identity;
+mod outdated;
 mod projects;
 mod reading;
 mod writers;

@@ -18,6 +18,9 @@ pub const AUTOMATIC_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of files in one [`CopyRequest::Read`].
 pub const READ_FILES_MAX: usize = 1024;
 
+/// Is appended to the name of a program of which the other machine has a newer build.
+pub const OUTDATED: &str = ".outdated";
+
 /// A random number that tells a volume from all others, even from one with the same path on a node of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeIdentity(pub u64);
@@ -58,6 +61,11 @@ pub enum CopyRequest {
     },
     /// The node carries this out before it starts any job that home sends afterwards.
     Write(Delivery),
+    /// Renames each of these files that is older than its time, which is in nanoseconds on the node's clock.
+    Retire {
+        target: OsString,
+        programs: Vec<(OsString, i128)>,
+    },
 }
 
 /// A part of a transfer of files to a volume. None of them appears there before the last part.
@@ -106,6 +114,8 @@ pub enum CopyReply {
     Seeded(VolumeIdentity),
     /// Answers any part of one, if the volume is no longer new.
     NotNew,
+    /// The files that [`CopyRequest::Retire`] has renamed.
+    Retired(Vec<OsString>),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,6 +32,8 @@ volumes --copy build/app; cp /bin/true build/debug/app
 before=$(waits); job true; test -e build/app -a -e build/debug/app
 # The node has described home's programs unasked.
 equal "$(waits)" "$before"
+# The volume's program is now the older one.
+job 'test -e build/app -a ! -e build/debug/app -a -e build/debug/app.outdated'
 job 'cp /bin/false build/app'; test ! -e build/app -a -e build/debug/app
 
 # Home begins to track a program while a job builds it. It is overwritten like any tracked file, and the job fails.

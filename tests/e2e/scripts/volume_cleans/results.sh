@@ -15,3 +15,8 @@ unpack
 refuses 'out has been replaced' job true
 answer empty 'test ! -e out/model'
 equal "$(cat "$(stored | tail -n 1)/aside/model")" weights
+
+# A result that git has put back is still a copy.
+unpack 'copy = ["out/last"]'; volumes --remove out; job 'echo 1 >out/last'
+git stash -q --all; git stash pop -q; volumes --adopt out
+job 'echo 2 >out/last'; equal "$(< out/last)" 2

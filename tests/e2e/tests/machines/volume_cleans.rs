@@ -25,6 +25,11 @@ fn a_shell_follows_cleans_and_retires_programs_while_it_runs() {
 }
 
 #[test]
+fn a_module_with_a_volume_comes_and_goes_with_its_branch() {
+    scenario(script!("volume_cleans/modules.sh"));
+}
+
+#[test]
 fn home_keeps_no_older_version_of_a_program() {
     scenario(script!("volume_cleans/programs.sh"));
 }

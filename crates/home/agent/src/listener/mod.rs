@@ -575,6 +575,12 @@ impl Listener {
                     if let Err(error) = session.export.seed_volumes(&request, state, &say) {
                         return refuse(error.to_string());
                     }
+                    let home = session.export.destination(state, request.spawn.umask);
+                    for build in crate::process::copies::build_directories(&request) {
+                        // If the session has ended, the start fails in a way that lets the job try another.
+                        let notice = session.export.retire_on_node(&build, home);
+                        notice.unwrap_or_else(Some).into_iter().for_each(say);
+                    }
                 }
                 if request.supervisor.is_none() {
                     self.migrator.firsts.insert(pid, request.allows_lost_workers);

@@ -1,5 +1,6 @@
 //! Knows which files git or Jujutsu tracks in a job's volumes, and notices when that changes.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -11,10 +12,14 @@ use afield_confine::copies::Members;
 use afield_git::GitError;
 use afield_git::repository::GitVariables;
 use afield_git::tracked::{Kind, Tracked, Trees};
+use afield_link::contain::DirectoryIdentity;
 use afield_proto::messages::RunRequest;
 use afield_sync::{Mutex, rank};
+use afield_text::{printable, shown_path};
+use afield_view::volumes::hidden_directory;
 
 use super::copies::has_volume;
+use super::job::Job;
 
 /// Maximum number of one volume's tracked files that are copied.
 pub(crate) const MEMBERS_MAX: usize = 4096;
@@ -33,6 +38,8 @@ pub(crate) enum Occasion {
 pub(crate) struct TrackedFiles {
     pub root: PathBuf,
     pub volumes: Vec<PathBuf>,
+    /// The directories from the project's down to its volumes, with their inode numbers and birth times at the job's start.
+    parents: BTreeMap<PathBuf, Option<DirectoryIdentity>>,
     working: PathBuf,
     variables: GitVariables,
     /// afield's state directory.
@@ -85,7 +92,11 @@ impl TrackedFiles {
             stamps: Vec::new(),
             volumes: vec![Covered::default(); volumes.len()],
         };
+        let parents = volumes.iter().flat_map(|volume| volume.ancestors().skip(1));
+        let parents = parents.filter(|path| path.starts_with(&project.root));
+        let parents = parents.map(|path| (path.to_owned(), identify(path))).collect();
         (!volumes.is_empty()).then(|| Self {
+            parents,
             root: project.root.clone().into(),
             volumes,
             working: OsStr::from_bytes(&request.spawn.directory).into(),
@@ -99,6 +110,29 @@ impl TrackedFiles {
                 has_received: false,
             }),
         })
+    }
+
+    /// Returns a directory above a volume whose files the job cannot see, because it keeps the one that home had there before.
+    fn hidden_directory(&self) -> Option<&Path> {
+        let is_replaced = |path: &Path| {
+            self.parents
+                .get(path)
+                .is_some_and(|former| *former != identify(path))
+        };
+        let is_other = |path: &PathBuf| !self.volumes.iter().any(|volume| volume.starts_with(path));
+        let has_files = |path: &Path| {
+            path.read_dir()
+                .into_iter()
+                .flatten()
+                .flatten()
+                .any(|it| is_other(&it.path()))
+        };
+
+        // A job of a project that has been replaced stays in the former one, as it would natively.
+        let mut parents = self.parents.keys().filter(|_| !is_replaced(&self.root));
+        parents
+            .find(|path| is_replaced(path) && has_files(path))
+            .map(PathBuf::as_path)
     }
 
     /// Returns what is tracked now, or `None` if no list has changed since the `former` survey.
@@ -126,5 +160,23 @@ impl TrackedFiles {
             }
         })?;
         Ok(Some(Survey { stamps, volumes }))
+    }
+}
+
+fn identify(directory: &Path) -> Option<DirectoryIdentity> {
+    let found = hidden_directory(directory).ok()??;
+    Some((found.inode, found.birth_ns))
+}
+
+impl Job {
+    /// Gives the job the status 125 if it sees an outdated directory, whose files git would take for deleted. Returns the reason.
+    pub(crate) fn fail_if_outdated(&self) -> Option<String> {
+        let text = printable(&format!(
+            "{} has been replaced at home, but this job keeps the former directory, since it has a volume. Its files are \
+             missing here, so git cannot change the index: start the job or shell again",
+            shown_path(self.tracked.get()?.hidden_directory()?)
+        ));
+        self.cut_short.get_or_init(|| text.clone());
+        Some(text)
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps a long job's build directories in step with home's, since a shell or a watcher builds many times.
 //!
-//! A clean at home empties the volume, and a program that the job has built retires home's. The node is asked only after a clean,
+//! A clean at home empties the volume, and a program that either side has built retires the other's. The node is asked only after a clean,
 //! and while home has programs of its own.
 
 use std::ffi::OsString;
@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_confine::copies::{
-    BuildDirectory, Cause, Destination, Purpose, is_marked, mark_directory, note_directory,
+    BuildDirectory, Destination, Purpose, is_marked, mark_directory, note_directory,
 };
 use afield_link::resources::Project;
-use afield_link::wire::presentable;
 use afield_linux::proc;
 use afield_proto::messages::{Outlasted, RunRequest, ToDeputy};
 use afield_view::volumes::is_at;
@@ -94,7 +93,9 @@ impl Session {
             if let Some(deputy) = deputy.filter(|it| !it.phase().is_ending())
                 && session.outages.contact().is_connected()
             {
-                for text in follower.check(&session) {
+                // A shell says so at once.
+                let hidden = job.cut_short.get().is_none().then(|| job.fail_if_outdated());
+                for text in follower.check(&session).into_iter().chain(hidden.flatten()) {
                     let told = session.guests.channels().tell(&deputy, &ToDeputy::Notice(text));
                     session.guests.end_on_error(told);
                 }
@@ -109,12 +110,7 @@ impl Session {
 
 impl Follower {
     fn check(&mut self, session: &Session) -> Vec<String> {
-        let home = Destination {
-            node: session.link.name(),
-            guard: session.export.guard(),
-            state: &self.state,
-            umask: self.umask,
-        };
+        let home = session.export.destination(&self.state, self.umask);
 
         let mut news = Vec::new();
         for volume in &mut self.volumes {
@@ -190,7 +186,7 @@ impl Followed {
         let directory = Path::new(&self.target);
         self.awaits_mark = self.awaits_mark && !is_marked(directory) && is_at(directory, self.project);
         if self.awaits_mark && session.export.has_files(&self.target, self.project)? {
-            mark_directory(directory, state, || Purpose::Build)?;
+            mark_directory(directory, self.project, state, || Purpose::Build)?;
             self.awaits_mark = false;
         }
         Ok(())
@@ -200,17 +196,11 @@ impl Followed {
         let Some(build) = &self.build else {
             return Vec::new();
         };
-        let source = |request| {
-            let reply = session
-                .link
-                .node()
-                .copy(request)
-                .map_err(|error| error.to_string());
-            reply.flatten().map_err(|why| Cause::Node(presentable(&why)))
-        };
+        let source = |request| session.export.ask_for_copy(request);
 
         let began = Instant::now();
-        let notices = session.export.retire_programs(build, home, &source, None);
+        let mut notices = session.export.retire_programs(build, home, &source, None);
+        notices.extend(session.export.retire_on_node(build, home).unwrap_or_else(Some));
         let pause = began.elapsed().saturating_mul(PAUSE_PER_SEARCH);
         self.next_search = Instant::now() + pause.clamp(BUILD_INTERVAL, BUILD_INTERVAL_MAX);
         notices

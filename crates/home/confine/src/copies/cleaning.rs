@@ -7,7 +7,6 @@
 //! Home records the time of the last clean, and each volume the time of the last that it has followed. A clean therefore reaches
 //! every node, and stays pending until a job has dealt with it. `docs/internals/formats.md` has the record's format.
 
-use std::cell::LazyCell;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +15,7 @@ use std::time::UNIX_EPOCH;
 
 use afield_link::resources::Project;
 use afield_link::secure::files::{self, FileError, OthersAccess};
-use afield_view::volumes::{hidden_directory, project_of};
+use afield_view::volumes::{hidden_directory, project_at, project_of};
 use rustix::fs::{Mode, mkdirat};
 use serde::{Deserialize, Serialize};
 
@@ -43,8 +42,10 @@ pub enum Purpose {
 struct Record {
     cleaned_ns: u64,
     seen: Seen,
-    /// With the project's inode number and birth time. Some build directories can be recognized only until they are cleaned.
-    purpose: Option<(Purpose, u64, u64)>,
+    /// The last job's project, whose file may be missing on this branch: its levels above, inode number and birth time.
+    project: Option<(u16, u64, u64)>,
+    /// Some build directories can be recognized only until they are cleaned.
+    purpose: Option<Purpose>,
 }
 
 /// The state of home's directory.
@@ -107,15 +108,18 @@ impl Record {
         }
         // Home may have configured a build there.
         if seen != self.seen {
-            self.purpose.take_if(|(purpose, ..)| *purpose == Purpose::Results);
+            self.purpose.take_if(|purpose| *purpose == Purpose::Results);
         }
         self.seen = seen;
         Ok(())
     }
 
+    fn is_for(&self, project: Project) -> bool {
+        self.project == Some((project.levels, project.inode, project.birth_ns))
+    }
+
     fn purpose_in(&self, project: Project) -> Option<Purpose> {
-        let (purpose, inode, birth_ns) = self.purpose?;
-        ((inode, birth_ns) == (project.inode, project.birth_ns)).then_some(purpose)
+        self.purpose.filter(|_| self.is_for(project))
     }
 }
 
@@ -168,12 +172,15 @@ fn at(path: &Path) -> impl Fn(io::Error) -> FileError {
 
 /// Remembers the state of home's `directory`. Returns the time of its last clean, for [`Project::cleaned_ns`].
 pub fn note_directory(directory: &Path, state: &Path) -> Result<u64, FileError> {
+    Ok(observed(directory, state)?.cleaned_ns)
+}
+
+fn observed(directory: &Path, state: &Path) -> Result<Record, FileError> {
     let file = RecordFile::of(directory, state);
-    let record = match file.current(directory)? {
-        Some(record) => record,
-        None => file.change(|record| record.observe(directory))?,
-    };
-    Ok(record.cleaned_ns)
+    match file.current(directory)? {
+        Some(record) => Ok(record),
+        None => file.change(|record| record.observe(directory)),
+    }
 }
 
 /// Remembers the state of home's `directory` after afield has changed it. If that has emptied it, the user has not.
@@ -189,9 +196,16 @@ pub fn note_own_change(directory: &Path, state: &Path) -> Result<(), FileError> 
 
 /// Returns the project for which jobs now use the volume at `target`, with its last clean.
 pub fn claim_of(target: &Path, state: &Path) -> Result<Project, FileError> {
+    let record = observed(target, state)?;
+    let recorded = record
+        .project
+        .and_then(|(levels, ..)| project_at(target, levels.into()).ok());
+    let project = recorded
+        .filter(|it| record.is_for(*it))
+        .map_or_else(|| project_of(target), Ok);
     Ok(Project {
-        cleaned_ns: note_directory(target, state)?,
-        ..project_of(target).map_err(at(target))?
+        cleaned_ns: record.cleaned_ns,
+        ..project.map_err(at(target))?
     })
 }
 
@@ -203,11 +217,11 @@ pub fn is_marked(directory: &Path) -> bool {
 /// Gives the next clean of a project's `directory` something to remove. Returns its purpose, which is slow to `recognize`.
 pub fn mark_directory(
     directory: &Path,
+    project: Project,
     state: &Path,
     recognize: impl FnOnce() -> Purpose,
 ) -> Result<Purpose, FileError> {
     let file = RecordFile::of(directory, state);
-    let project = project_of(directory).map_err(at(directory))?;
     if let Some(record) = file.current(directory)?
         && let Some(purpose) = record.purpose_in(project)
         && (record.seen.is_marked || purpose == Purpose::Results && record.seen.identity.is_some())
@@ -215,18 +229,13 @@ pub fn mark_directory(
         return Ok(purpose);
     }
 
-    let recognized = LazyCell::new(recognize);
     let mut purpose = Purpose::Results;
     file.change(|record| {
         record.observe(directory)?;
-        purpose = record.purpose_in(project).unwrap_or_else(|| *recognized);
+        purpose = record.purpose_in(project).unwrap_or_else(recognize);
 
-        // On a branch that lacks a module, its directory must not appear.
-        let made = make(directory, purpose, || {
-            purpose != Purpose::Results && *recognized != Purpose::Results
-        });
         // The user has nothing to clean where afield can create nothing.
-        if let Err(error) = made {
+        if let Err(error) = make(directory, purpose) {
             use ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
             if !matches!(
                 error.kind(),
@@ -237,17 +246,16 @@ pub fn mark_directory(
         }
 
         record.observe(directory)?;
-        record.purpose = Some((purpose, project.inode, project.birth_ns));
+        record.project = Some((project.levels, project.inode, project.birth_ns));
+        record.purpose = Some(purpose);
         Ok(())
     })?;
     Ok(purpose)
 }
 
-fn make(directory: &Path, purpose: Purpose, makes_parents: impl FnOnce() -> bool) -> io::Result<()> {
+/// Also makes the parents, which would be read-only in the job. It could then not check out the module that they belong to.
+fn make(directory: &Path, purpose: Purpose) -> io::Result<()> {
     let missing = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
-    if missing.len() > 1 && !makes_parents() {
-        return Ok(());
-    }
     missing.iter().rev().try_for_each(|path| make_directory(path))?;
 
     if purpose == Purpose::CargoBuild && !missing.is_empty() {

@@ -1,4 +1,4 @@
-//! Renames home's programs in a build directory once the volume has newer ones, which would have overwritten them.
+//! Renames home's programs in a build directory once the volume has newer ones, which would have overwritten them, and the reverse.
 //!
 //! Home lists its own programs, and asks the node about only those. It leaves out what a build at home needs and might not make
 //! again, such as cargo's build scripts and downloaded tools.
@@ -13,18 +13,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use afield_link::copies::{EntryKind, Listing, Pattern, Selection};
+use afield_link::copies::{CopyReply, CopyRequest, EntryKind, Listing, OUTDATED, Pattern, Selection};
 use afield_text::{printable, shell_word, shown_path};
 use rustix::fs::{AtFlags, RenameFlags, linkat, renameat_with, unlinkat};
 use rustix::io::Errno;
 
 use super::kinds::{is_among, is_editor_cache};
 use super::listing::{Checked, patterns_of, selects};
+use super::record::Record;
 use super::{Cause, Destination, Source, existing};
 use crate::no_follow;
 
-/// Is appended to a program's name, with a number if that name is taken.
-const OUTDATED: &str = ".outdated";
+/// Maximum number that follows [`OUTDATED`] if that name is taken.
 const NUMBER_MAX: u32 = 10_000;
 
 /// Maximum number of programs in one request.
@@ -108,6 +108,50 @@ impl BuildDirectory {
             .into_iter()
             .chain(failure)
             .collect()
+    }
+
+    /// Has the node rename its programs of which home has built newer ones, and returns the message for the user. `known_ns` is the
+    /// time of the last build for which that has been done.
+    pub fn retire_on_node(
+        &self,
+        home: Destination,
+        judge: &Judge,
+        known_ns: &mut i128,
+    ) -> Result<Option<String>, Cause> {
+        let mut built = self.programs()?;
+        built.retain(|(_, status)| changed_ns(status) > *known_ns);
+        let Some(newest_ns) = built.iter().map(|(_, status)| changed_ns(status)).max() else {
+            return Ok(None);
+        };
+        let copies = Record::peek(&self.target, home.state).copies();
+        built.retain(|(member, _)| !copies.contains_key(member));
+
+        let (lead_ns, mut renamed) = (i128::from(judge.lead_ms) * 1_000_000, Vec::new());
+        for programs in built.chunks(ASKED_MAX) {
+            let dated = |(member, status): &(PathBuf, _)| (member.into(), changed_ns(status) + lead_ns);
+            let request = CopyRequest::Retire {
+                target: self.target.clone().into(),
+                programs: programs.iter().map(dated).collect(),
+            };
+            let CopyReply::Retired(names) = (judge.source)(request)? else {
+                return Err(Cause::Protocol);
+            };
+            renamed.extend(
+                programs
+                    .iter()
+                    .filter(|(member, _)| names.iter().any(|name| name == member)),
+            );
+        }
+        *known_ns = newest_ns;
+
+        Ok(renamed.first().map(|(member, _)| {
+            printable(&format!(
+                "home has a newer build of {}, so the one on {} now ends in {OUTDATED}{}; build it again in a job",
+                shell_word(&self.target.join(member)),
+                home.node,
+                likewise(renamed.len() - 1),
+            ))
+        }))
     }
 
     /// Returns the message for a job that has got no answer.
@@ -283,6 +327,13 @@ fn retire(home: Destination, path: &Path, status: &Metadata) -> Result<Option<Os
     Err(io::Error::from(Errno::EXIST).into())
 }
 
+fn likewise(count: usize) -> String {
+    match count {
+        0 => String::new(),
+        count => format!(" (and {count} more likewise)"),
+    }
+}
+
 fn announcement(renamed: &[(PathBuf, OsString)], node: &str) -> Option<String> {
     let ((path, name), others) = renamed.split_first()?;
     let launcher = match is_among(path.extension(), "jar") {
@@ -294,10 +345,7 @@ fn announcement(renamed: &[(PathBuf, OsString)], node: &str) -> Option<String> {
         shell_word(name.as_ref()),
         shell_word(node.as_ref()),
     );
-    let others = match others.len() {
-        0 => String::new(),
-        count => format!(" (and {count} more likewise)"),
-    };
+    let others = likewise(others.len());
     Some(printable(&format!(
         "home's {path} is now {name}{others}, because a newer one has been built on {node}; run that with \
          `afield run --on {node} {launcher}{path}`, or bring it home with `afield node volumes {node} --copy {path}`"

@@ -57,6 +57,7 @@ use afield_link::copies::{Entry, VolumeIdentity};
 use afield_linux::atomic_file::{self, Options, TemporaryName};
 use serde::{Deserialize, Serialize};
 
+use super::kinds::is_for_editor;
 use super::listing::digest_of;
 use super::{Cause, existing};
 use crate::no_follow;
@@ -157,6 +158,24 @@ impl Version {
     pub fn is_untouched(&self, volume: &Path) -> bool {
         let status = volume.join(&self.path).symlink_metadata();
         status.is_ok_and(|status| self.describes(&status))
+    }
+
+    /// Returns the version that home's file is a copy of. A result stays one if it only has a new time, as after `git stash pop`.
+    fn in_place(&self, volume: &Path) -> Option<Self> {
+        let path = volume.join(&self.path);
+        let status = path.symlink_metadata().ok()?;
+        if self.describes(&status) {
+            return Some(self.clone());
+        }
+
+        let may_be_restored = status.is_file()
+            && status.len() == self.bytes
+            && self.source_modified.is_some()
+            && !is_for_editor(self.path.as_ref());
+        (may_be_restored && self.digest.is_some() && digest_at(&path) == self.digest).then(|| Self {
+            modified: (status.mtime(), status.mtime_nsec()),
+            ..self.clone()
+        })
     }
 
     /// Returns the latest time at which a job can have written this version.
@@ -267,10 +286,8 @@ impl Record {
         let present = self
             .files
             .iter()
-            .filter(|file| file.is_untouched(self.directory()));
-        present
-            .map(|file| (file.path.clone().into(), file.clone()))
-            .collect()
+            .filter_map(|file| file.in_place(self.directory()));
+        present.map(|file| (file.path.clone().into(), file)).collect()
     }
 
     /// Adds the copies that have moved here from the directories of the records beside `own`. Returns those of these
@@ -306,7 +323,7 @@ impl Record {
             // Many projects have a header with the same size and the same date in 1970.
             let is_ambiguous = file.modified.1 == 0 && file.digest.is_some();
             // A file that the user has duplicated is the user's.
-            file.is_untouched(here)
+            (file.is_untouched(here) || here == there && file.in_place(here).is_some())
                 && (here == there || !file.is_untouched(there))
                 && (!is_ambiguous || digest_at(&here.join(&file.path)) == file.digest)
         };

@@ -57,6 +57,9 @@ impl Volumes {
                 reads_growing,
             } => CopyReply::Parts(self.reader(target.as_ref())?.read(files, *offset, *reads_growing)),
             CopyRequest::Write(delivery) => self.write(delivery)?,
+            CopyRequest::Retire { target, programs } => {
+                CopyReply::Retired(self.retire(target.as_ref(), programs)?)
+            }
         })
     }
 

@@ -1,6 +1,8 @@
 //! Home's record of the node's directories that a session has, which its next job renews or replaces.
 
+use std::collections::HashMap;
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use afield_link::resources::{Claims, NodeResources, Volume};
@@ -21,6 +23,8 @@ pub(crate) struct Loan {
     state: Mutex<State>,
     pub(super) unused: UnusedVolumes,
     pub(super) unseeded: UnseededVolumes,
+    /// For each build directory, the time of home's last program that the node knows of.
+    pub(super) home_builds_ns: Mutex<HashMap<PathBuf, i128>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +60,7 @@ impl Loan {
             state: Mutex::new(State::new(view)),
             unused: UnusedVolumes::default(),
             unseeded: UnseededVolumes::default(),
+            home_builds_ns: Mutex::default(),
         }
     }
 

@@ -88,7 +88,8 @@ impl Export {
             Err(error) => return vec![printable(&TrackingError::from(error).to_string())],
         };
 
-        let (mut notices, mut failure) = (Vec::new(), None);
+        let outdated = job.fail_if_outdated().filter(|_| occasion != Occasion::Exit);
+        let (mut notices, mut failure) = (Vec::from_iter(outdated), None);
         for (position, (volume, covered)) in files.volumes.iter().zip(&survey.volumes).enumerate() {
             let is_changed = |member| {
                 let status = volume.join(member).symlink_metadata();

@@ -178,6 +178,7 @@ impl FileRequests {
                     .guests
                     .write_errors()
                     .deliver(pid, target, opcode == Opcode::Sync),
+                _ if self.locks_outdated_tree(opcode, request) => Some(Errno::ESTALE),
                 // An open that the node has already acknowledged may use the reserve.
                 Opcode::Open | Opcode::OpenDirectory | Opcode::Create | Opcode::TemporaryFile
                     if !self.export.files().is_in_order(request) =>

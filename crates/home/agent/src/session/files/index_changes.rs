@@ -19,9 +19,9 @@ use crate::threads::small_thread;
 const WAITING_MAX: usize = 8;
 
 /// A request ends with the name that it creates. Other files with these names only cause an examination.
-fn occasion_of(request: &Frame) -> Option<Occasion> {
-    let ends_with = |names: [&[u8]; 2]| names.iter().any(|name| request.payload.ends_with(name));
-    match opcode_of(request)? {
+fn occasion_of(opcode: Opcode, request: &[u8]) -> Option<Occasion> {
+    let ends_with = |names: [&[u8]; 2]| names.iter().any(|name| request.ends_with(name));
+    match opcode {
         Opcode::Create if ends_with([b"index.lock\0", b"working_copy.lock\0"]) => Some(Occasion::Lock),
         Opcode::Rename | Opcode::Rename2 if ends_with([b"\0index\0", b"\0tree_state\0"]) => {
             Some(Occasion::Update)
@@ -31,11 +31,19 @@ fn occasion_of(request: &Frame) -> Option<Occasion> {
 }
 
 impl FileRequests {
+    /// Returns whether a request locks the index for a job that cannot see some of the tracked files.
+    pub(super) fn locks_outdated_tree(&self, opcode: Opcode, request: &[u8]) -> bool {
+        occasion_of(opcode, request) == Some(Occasion::Lock)
+            && (self.guests.deputy(requester_pid(request)))
+                .is_some_and(|it| it.job_record.fail_if_outdated().is_some())
+    }
+
     /// Returns whether another thread sends the `reply` to an executed `request`. This one may be needed to read the node's answers.
     pub(super) fn holds_reply(&self, request: &Frame, reply: &[u8], validity: Option<Validity>) -> bool {
         let (id, asker) = (request.id, requester_pid(&request.payload));
-        let Some((occasion, deputy)) =
-            occasion_of(request).and_then(|it| Some((it, self.guests.deputy(asker)?)))
+        let Some((occasion, deputy)) = opcode_of(request)
+            .and_then(|opcode| occasion_of(opcode, &request.payload))
+            .and_then(|it| Some((it, self.guests.deputy(asker)?)))
         else {
             return false;
         };
