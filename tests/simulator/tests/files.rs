@@ -7,13 +7,20 @@
 //! | `AFIELD_FILES_PAGE_BYTES` | the nodes' page size; 4096 by default |
 
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use afield_link::shortcuts::Shortcut;
 use afield_simulator::{Coverage, set_page_bytes, simulate};
 
-/// Number of seeds that run by default, in about three minutes.
+/// Number of seeds that run by default.
 const SEEDS: u64 = 1000;
+
+/// How many of them the first process runs.
+const FIRST_SEEDS: u64 = 560;
+
+/// The variable that marks the process which runs the others.
+const SECOND_PROCESS: &str = "AFIELD_FILES_SECOND_PROCESS";
 
 /// The larger page sizes that follow a full series, each with its number of seeds.
 const LARGE_PAGES: [(usize, u64); 2] = [(16 << 10, 60), (64 << 10, 16)];
@@ -53,20 +60,49 @@ fn guests_see_what_native_processes_could() {
     }
 
     let start = Instant::now();
-    let seeds: Box<dyn Iterator<Item = u64>> =
-        match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
-            (None, None) => Box::new((0..SEEDS).chain(FAULT_SEEDS)),
-            (Some(seed), None) => Box::new(seed..=seed),
-            (seed, Some(seconds)) => {
-                let first = seed.unwrap_or_else(|| fastrand::u64(..1 << 48));
-                Box::new((first..).take_while(move |_| start.elapsed() < Duration::from_secs(seconds)))
-            }
-        };
+    match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
+        (None, None) if setting(SECOND_PROCESS).is_some() => {
+            println!("gaps: {:?}", gaps(&run((FIRST_SEEDS..SEEDS).chain(FAULT_SEEDS))));
+            run_large_pages();
+        }
+        // A process has one page size, one clock and one set of limits, so a second CPU needs a second process.
+        (None, None) => std::thread::scope(|scope| {
+            let second = scope.spawn(|| {
+                let mut command = Command::new(std::env::current_exe().unwrap());
+                command
+                    .arg("--nocapture")
+                    .env(SECOND_PROCESS, "1")
+                    .stderr(Stdio::inherit());
+                command.output().unwrap()
+            });
+            let mut missed = gaps(&run(0..FIRST_SEEDS));
 
+            let output = second.join().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout);
+            assert!(output.status.success(), "{text}");
+            let (_, others) = text.split_once("gaps: ").unwrap();
+            let others = others.lines().next().unwrap();
+            missed.retain(|gap| others.contains(&format!("{gap:?}")));
+            assert!(missed.is_empty(), "no run has had {missed:?}");
+        }),
+        (Some(seed), None) => _ = run(seed..=seed),
+        (seed, Some(seconds)) => {
+            let (first, mut count) = (seed.unwrap_or_else(|| fastrand::u64(..1 << 48)), 0);
+            let seeds = (first..).take_while(|_| start.elapsed() < Duration::from_secs(seconds));
+            let coverage = run(seeds.inspect(|_| count += 1));
+
+            // A shorter series may miss the rare cases.
+            if count >= SEEDS {
+                assert_eq!(gaps(&coverage), [""; 0]);
+                run_large_pages();
+            }
+        }
+    }
+}
+
+fn run(seeds: impl Iterator<Item = u64>) -> Coverage {
     let process = Path::new(env!("CARGO_BIN_EXE_process-at-home"));
-    let mut count = 0;
-    let coverage =
-        simulate(process, seeds.inspect(|_| count += 1)).unwrap_or_else(|report| panic!("{report}"));
+    let coverage = simulate(process, seeds).unwrap_or_else(|report| panic!("{report}"));
     let hits: Vec<_> = Shortcut::ALL
         .iter()
         .map(|shortcut| shortcut.name())
@@ -76,29 +112,35 @@ fn guests_see_what_native_processes_could() {
         "{} runs, {} observations, {} interrupted writes, {} protected saves; hits: {hits:?}",
         coverage.runs, coverage.observations, coverage.interrupted_writes, coverage.protected_saves
     );
+    coverage
+}
 
-    // A shorter series may miss the rare cases.
-    if count >= SEEDS {
-        check_coverage(&coverage);
-        for (bytes, seeds) in LARGE_PAGES {
-            set_page_bytes(bytes);
-            simulate(process, 0..seeds).unwrap_or_else(|report| panic!("{report}"));
-        }
+fn run_large_pages() {
+    for (bytes, seeds) in LARGE_PAGES {
+        set_page_bytes(bytes);
+        run(0..seeds);
     }
 }
 
-fn check_coverage(coverage: &Coverage) {
-    assert!(coverage.interrupted_writes > 0);
-    assert!(coverage.evictions > 0);
-    assert!(coverage.protected_saves > 0);
+/// Lists the cases that no run has had.
+fn gaps(coverage: &Coverage) -> Vec<String> {
+    let events = [
+        ("an interrupted write", coverage.interrupted_writes),
+        ("an eviction", coverage.evictions),
+        ("a protected save", coverage.protected_saves),
+    ];
+    let events = events
+        .iter()
+        .filter(|(_, count)| *count == 0)
+        .map(|(name, _)| name.to_string());
 
     let is_missed =
         |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !UNCOVERED.contains(shortcut);
-    let missed: Vec<_> = Shortcut::ALL.iter().filter(is_missed).collect();
-    assert!(missed.is_empty(), "no run has used {missed:?}");
+    let missed = Shortcut::ALL.iter().filter(is_missed).map(|it| format!("{it:?}"));
 
-    for shortcut in SUSPENDED {
-        let hits = coverage.hits_after_watcher[shortcut as usize];
-        assert!(hits > 0, "{shortcut:?} stays off after a watcher has ended");
-    }
+    let suspended = SUSPENDED
+        .iter()
+        .filter(|it| coverage.hits_after_watcher[**it as usize] == 0);
+    let suspended = suspended.map(|it| format!("{it:?} after a watcher has ended"));
+    events.chain(missed).chain(suspended).collect()
 }
