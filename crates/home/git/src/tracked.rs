@@ -178,7 +178,7 @@ fn search(
             } else if is_within(inner, name) {
                 match is_sparse {
                     // A file that is not checked out cannot be hidden.
-                    true => is_unlisted |= directories[position].exists(),
+                    true => is_unlisted |= may_have_files(&directories[position]),
                     false if is_top(&path()) || mode != index::SUBMODULE => {}
                     false => visit(position, classify("git", path(), mode)),
                 }
@@ -191,6 +191,15 @@ fn search(
             "it does not list the files outside the sparse checkout",
         ))),
         false => Ok(()),
+    }
+}
+
+/// Returns false if `directory` is missing, or has only empty directories, which afield makes for a volume.
+fn may_have_files(directory: &Path) -> bool {
+    let is_empty = |path: &Path| path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+    match directory.read_dir() {
+        Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|entry| is_empty(&entry.path()))),
+        Err(_) => directory.exists(),
     }
 }
 
