@@ -134,6 +134,11 @@ impl OldVersions {
         (changes, delay): (&[Change<'_>], Delay),
         (read, all_read): (impl Fn(u64) -> Option<Reads>, impl Iterator<Item = u64> + Clone),
     ) -> bool {
+        // Otherwise these changes would keep the earlier ones unsettled, and a read of the new version would clear no process.
+        if self.has_any.load(Ordering::Acquire) {
+            self.state.lock().settle(&server.tree.cached());
+        }
+
         let (client, now) = (server.tree.cached(), Instant::now());
         let read = |inode| read(inode).filter(|it| delay == Delay::Outage || now - it.time < SHORT_TIME);
         let is_open = |inode| delay > Delay::None && client.is_being_updated(inode);
