@@ -124,7 +124,9 @@ impl BuildDirectory {
             return Ok(None);
         };
         let copies = Record::peek(&self.target, home.state).copies();
-        built.retain(|(member, _)| !copies.contains_key(member));
+        // A tracked program that a job has checked out arrives at home later than in the volume.
+        let tracked = (judge.tracked)(&self.target)?;
+        built.retain(|(member, _)| !copies.contains_key(member) && !tracked.contains(member));
 
         let (lead_ns, mut renamed) = (i128::from(judge.lead_ms) * 1_000_000, Vec::new());
         for programs in built.chunks(ASKED_MAX) {

@@ -77,7 +77,30 @@ pub(super) fn move_to_volume(call: &MemberCall, volume: &Path) -> Result<(), Err
     DirBuilder::new().mode(0o700).create(volume)?;
     copy_entries(source, &names, volume)?;
     fs::set_permissions(volume, status.permissions())?;
-    Ok(fs::remove_dir_all(source)?)
+    Ok(remove_copied(source, volume)?)
+}
+
+/// Removes `source`, but no entry that `copy` lacks. A process at home may have added one meanwhile.
+fn remove_copied(source: &Path, copy: &Path) -> io::Result<()> {
+    let mut pending = vec![(PathBuf::new(), false)];
+    while let Some((member, is_emptied)) = pending.pop() {
+        if is_emptied {
+            fs::remove_dir(source.join(member))?;
+            continue;
+        }
+
+        pending.push((member.clone(), true));
+        for entry in fs::read_dir(source.join(&member))? {
+            let entry = entry?;
+            let inner = member.join(entry.file_name());
+            match copy.join(&inner).symlink_metadata() {
+                Ok(status) if status.is_dir() => pending.push((inner, false)),
+                Ok(_) => fs::remove_file(entry.path())?,
+                Err(_) => return Err(Errno::ENOTEMPTY.into()),
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a process of the container has a file open in `directory`, or works there. Its later writes would be lost.

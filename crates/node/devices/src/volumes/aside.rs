@@ -12,10 +12,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::resources::{Project, SET_ASIDE, Volume};
 
-use super::{
-    DATA, VolumeError, Volumes, at, describe_folder, is_locked, open_below, projects, read_record, share,
-    walk,
-};
+use super::{DATA, VolumeError, Volumes, at, describe_folder, is_locked, open_below, projects, walk};
 use crate::loan::RETRY_INTERVAL;
 
 /// Is locked while the files are moved or deleted, and names the clean that they belong to.
@@ -61,15 +58,7 @@ impl Volumes {
 
     /// Returns a volume's folder, and the locks that keep it from being removed or set aside.
     fn lock_aside(&self, target: &Path) -> Result<(PathBuf, [File; 2]), VolumeError> {
-        let folder = self.folder(target);
-        if !folder.exists() {
-            return Err(VolumeError::Unknown);
-        }
-        let (record, _) = read_record(&folder)?;
-        if !share(&record).map_err(at(&folder))? {
-            return Err(VolumeError::Removing);
-        }
-
+        let (folder, (_, record)) = (self.folder(target), self.hold(target)?);
         let path = folder.join(LOCK);
         let lock = File::options().append(true).create(true).open(&path);
         let (lock, deadline) = (lock.map_err(at(&path))?, Instant::now() + LOCK_TIME_MAX);

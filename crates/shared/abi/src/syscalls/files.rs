@@ -118,7 +118,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::RENAMEAT2, File),
     call(nr::MKDIR, File),
     call(nr::MKDIRAT, File),
-    call(nr::RMDIR, File),
+    call(nr::RMDIR, File).note("intercepted in a contained job that has volumes, which it can remove"),
     call(nr::LINK, File),
     call(nr::LINKAT, File)
         .handler(Handler::HardLink)
@@ -131,7 +131,7 @@ pub(super) const ROWS: &[Row] = &[
         .shaped([Value, String, Value, String, Value])])
         .note("the deputy links a file that is open only at home"),
     call(nr::UNLINK, File),
-    call(nr::UNLINKAT, File),
+    call(nr::UNLINKAT, File).note("like `rmdir` with `AT_REMOVEDIR`"),
     call(nr::SYMLINK, File),
     call(nr::SYMLINKAT, File),
     call(nr::READLINK, File).handler(Handler::Link).note(LINKS),
