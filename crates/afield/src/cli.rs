@@ -12,6 +12,7 @@ use clap::{Args, Parser, Subcommand};
 pub mod checkpoint;
 mod contain;
 mod coordination;
+pub mod detach;
 mod devices;
 pub mod guesses;
 pub mod nodes;
@@ -26,6 +27,7 @@ pub use contain::ContainArguments;
 pub use coordination::{
     Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, Outgoing, WaitOptions,
 };
+pub use detach::JobName;
 pub use overview::{definition, groups};
 pub use recover::Recover;
 pub use storage::{Changes, StorageOptions};
@@ -66,15 +68,19 @@ pub enum Command {
     /// Run a command on a node, while its files and terminal stay here
     Run(Box<Run>),
     /// Open your shell on a node, with your files
-    Shell(Shell),
+    Shell(Box<Shell>),
     /// Save a project's options in afield.toml, or approve that file
     Init(Init),
-    /// List your processes on nodes
+    /// Show a detached job's output, and bring its results home
+    Attach(detach::Attach),
+    /// List your processes and detached jobs on nodes
     Ps(Ps),
-    /// End everything that runs in a project's container
+    /// End detached jobs, or everything in a project's container
     Stop {
-        /// One of its jobs, from `afield ps` [default: the containers of the current project]
-        pid: Option<Pid>,
+        /// Detached jobs by name or pattern, or a pid from `afield ps` for all in that job's container [default: the
+        /// containers and the queued jobs of the current project, but not its detached jobs]
+        #[arg(value_name = "JOB|PID")]
+        jobs: Vec<JobName>,
     },
     /// Move a running process to a node, or back to this machine
     Move(Move),
@@ -100,7 +106,7 @@ pub enum Command {
     },
     /// Show why a job is slow, or why a program was sent to a node
     Explain(Explain),
-    /// List, keep or discard the file changes of `run --scratch`
+    /// List, keep or discard the changes of --scratch or a detached job
     Changes(Changes),
     /// Recover what a job wrote while this machine was out of reach
     Recover(Recover),
@@ -209,9 +215,8 @@ pub enum Command {
 #[command(
     override_usage = "afield run [OPTIONS] [--] COMMAND [ARGUMENT]...",
     after_help = "Examples:\n  \
-                  afield run pytest                    # on your default node\n  \
-                  afield run --on big xz -9 data.tar   # on the node named big\n  \
-                  afield run --spread make -j16        # with the CPUs of all machines\n\n\
+                  afield run pytest               # on your default node\n  \
+                  afield run --spread make -j16   # with the CPUs of all machines\n\n\
                   `afield run --help` lists all options, and `man afield-run` explains them.",
     after_long_help = "This machine is the job's home, and the one that it computes on is a node. afield exits with \
                        the command's status, or with 125 if afield itself fails, 126 if the command cannot be \
@@ -232,6 +237,8 @@ pub struct Run {
     /// With --spread: the number of CPUs that nproc, ninja or Pool() see [default: those of all machines]
     #[arg(long, value_name = "N|off", hide_short_help = true)]
     pub jobs: Option<afield_supervisor::Jobs>,
+    #[command(flatten)]
+    pub detach: detach::DetachOptions,
     /// Wait until a machine has a free CPU, and run there
     #[arg(long)]
     pub queue: bool,
@@ -295,7 +302,8 @@ impl Run {
 #[derive(Debug, Args)]
 #[command(
     after_help = "The shell is your $SHELL, in a container on the node, with the options of the project's afield.toml. \
-                  bash, zsh and fish show the node's name before the prompt, and scripts find it in AFIELD_NODE."
+                  bash, zsh and fish show the node's name before the prompt, and scripts find it in AFIELD_NODE.",
+    mut_arg("contain", |contain| contain.hide(true))
 )]
 pub struct Shell {
     /// A saved node, `any`, `embedded` or USER@HOST [default: the default node]
@@ -307,6 +315,13 @@ pub struct Shell {
     /// Ignore the project's afield.toml
     #[arg(long)]
     pub no_project: bool,
+    /// Let the shell change DIR without waiting for this machine, as with `afield run`
+    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::AnyPath, hide_short_help = true)]
+    pub own: Vec<PathBuf>,
+    #[command(flatten)]
+    pub contain: ContainArguments,
+    #[command(flatten)]
+    pub view: ViewOptions,
 }
 
 #[derive(Debug, Args)]
@@ -363,7 +378,7 @@ pub struct Ps {
 #[derive(Debug, Args)]
 #[command(
     after_help = "For a process that runs or has recently ended, this shows how often its job has waited for this \
-                  machine, and for what. Without an argument, it shows the CPU time and memory that each program has \
+                  machine, and for what. Without an argument in `afield shell`, it does so for the last slow command. Elsewhere, it shows the CPU time and memory that each program has \
                   used, which `run --spread` needs to choose a machine for it."
 )]
 pub struct Explain {
@@ -435,16 +450,18 @@ pub struct Queue {
 pub enum QueueCommand {
     /// Change a queued job's priority
     Priority {
-        /// Job's PID
-        pid: Pid,
+        /// The job's pid, or detached jobs by name or pattern
+        #[arg(value_name = "JOB|PID")]
+        job: JobName,
         /// Higher runs first
         #[arg(allow_negative_numbers = true)]
         priority: i32,
     },
-    /// Dequeue a job without running it
+    /// Dequeue jobs without running them
     Remove {
-        /// Job's PID
-        pid: Pid,
+        /// Pids, or detached jobs by name or pattern
+        #[arg(value_name = "JOB|PID", required = true)]
+        jobs: Vec<JobName>,
     },
 }
 
@@ -473,6 +490,9 @@ pub struct Node {
     /// Remove what logins of the home with this key have left in this account
     #[arg(long, value_name = "KEY", hide = true)]
     pub purge: Option<String>,
+    /// Serve that home's requests about detached jobs on standard input and output
+    #[arg(long, value_name = "KEY", hide = true)]
+    pub detached: Option<String>,
     /// The login is to the user's own account, not to an allocation
     #[arg(long, hide = true, requires = "bridge")]
     pub own_account: bool,
@@ -532,6 +552,14 @@ pub enum AgentCommand {
     Run(AgentRun),
     /// Start a background agent if none runs
     Start,
+    /// Keep in contact with a node that has detached jobs
+    #[command(hide = true)]
+    Contact {
+        /// The node's name
+        name: String,
+        /// Its ssh address
+        url: String,
+    },
     /// Read the configuration again, without ending jobs
     Reload,
     /// Stop the agent

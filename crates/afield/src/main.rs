@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `command` | parses, calls and prints, with a folder for each subject |
 //! | `job` | resolves `afield run` into a plan, and carries that out |
-//! | `contact`, `project`, `events`, `doctor`, `apparmor` | the agent and nodes, `afield.toml`, the event log, and checks of the system |
+//! | `contact`, `detached`, `project`, `events`, `doctor`, `apparmor` | the agent and nodes, the list of detached jobs, `afield.toml`, the event log, and checks of the system |
 //! | `cli`, `output` | clap's types; tables |
 //! | `config` | the settings |
 //!
@@ -62,6 +62,8 @@
 //! | the memory of guests in psutil | `supervisor::watchers` |
 //! | batch jobs, nodes on demand and successors | `proto::batch`, `agent::placement::{pool, renewal, successor}`, `agent::connect::replacement`, `supervisor::event_loop::{demand, off_home}` |
 //! | direct access to shared file systems | `content_cache::direct`, `file_service::files::contents` |
+//! | the node of a job with `--on any` | `afield::contact::choice`, `agent::placement::choice` |
+//! | detached jobs and their queue | `snapshot`, `submissions`, `detached`, `afield::job::detach`, `afield::command::detached` |
 //! | the job queue | `sched::queues`, `jobs::queue` |
 //! | tracing descendants under Yama | `image::yama` |
 //! | freezing, and freezing to disk | `jobs::freezer`, `trace::tracees`, `image::swap`, `agent::migration::swap`, `daemon::migration::swap` |
@@ -86,6 +88,7 @@ mod cli;
 mod command;
 mod config;
 mod contact;
+mod detached;
 mod doctor;
 mod events;
 mod job;

@@ -68,7 +68,8 @@ static void list_more_components(void) {
 }
 
 int main(int count, char **words) {
-    static char stack[4096];
+    /* This is too small even for a CPU whose largest registers are those of AVX. */
+    static char stack[3072];
     void *library = dlopen("./library.so", RTLD_LAZY);
     int (*call)(void (*)(void)) = dlsym(library, "call");
     trampoline = ((void *(*)(void))dlsym(library, "trampoline"))();

@@ -18,4 +18,4 @@ moved midway ./dynamic midway
 begin ./dynamic small; afield checkpoint --exit -o saved $p > /dev/null 2>&1; stop > /dev/null 2>&1
 AFIELD_CPU_WITHOUT= afield restore saved < /dev/null 2> /dev/null; echo "restored: status $?"
 
-begin ./dynamic stack; move node 2>&1 | grep -o 'signal stack of 4096 bytes'; stop
+begin ./dynamic stack; move node 2>&1 | grep -o 'signal stack of 3072 bytes'; stop

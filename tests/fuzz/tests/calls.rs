@@ -154,6 +154,14 @@ impl Node for StubPeer {
         Ok(())
     }
 
+    fn download(&self, _: afield_link::downloads::Offer) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn name_chunks(&self, _: u32, _: Vec<afield_link::downloads::Prefix>, _: bool) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn disable_shortcuts(&self, _: afield_link::shortcuts::Shortcuts) -> Result<(), ()> {
         Ok(())
     }
@@ -188,6 +196,10 @@ impl Node for StubPeer {
 
     fn release(&self, _: Pid) -> Result<(), ()> {
         Err(())
+    }
+
+    fn set_ports(&self, _: Pid, _: afield_link::ports::Ports) -> Result<(), ()> {
+        Ok(())
     }
 
     fn priority(&self, _: Pid, _: i8) -> Result<(), ()> {
@@ -533,7 +545,15 @@ impl Home for StubPeer {
         Ok(None)
     }
 
+    fn downloads(&self, _: Vec<(u32, afield_link::downloads::Progress)>) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn idle_jobs(&self, _: Vec<Pid>) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn foreground(&self, _: Pid, _: Option<afield_link::contain::Foreground>) -> Result<(), ()> {
         Ok(())
     }
 

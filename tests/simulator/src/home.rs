@@ -242,7 +242,7 @@ impl SimulatedAgent {
 
     fn take_notice(&mut self, notice: Notice, now: usize) {
         match notice {
-            Notice::Watch(events) => self.files.cache.watch(events),
+            Notice::Watch(events) => self.files.cache.watch(1, events),
             Notice::Start(job) => {
                 self.files.cache.forget_watches();
                 self.program = Some(job.program());

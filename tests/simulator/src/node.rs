@@ -292,7 +292,7 @@ impl Node {
     }
 
     pub fn add_watch(&self, events: u32) {
-        self.step(|client| client.add_watch(events & libc::IN_OPEN != 0));
+        self.step(|client| client.add_watch(1, None, events & libc::IN_OPEN != 0));
         self.state.borrow_mut().is_watched = true;
     }
 

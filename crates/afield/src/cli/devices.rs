@@ -20,7 +20,7 @@ impl DeviceOptions {
         DeviceRequest {
             names: self.device.clone(),
             gpus: self.gpus,
-            is_exclusive: false,
+            ..DeviceRequest::default()
         }
     }
 }

@@ -121,7 +121,7 @@ pub fn note(command: &Command, arguments: &[OsString]) -> Option<String> {
         }
         Command::Run(run) => {
             let word = run.command.first()?.to_str()?;
-            let is_option = ["on", "spread", "queue"].contains(&word) && !is_program(word);
+            let is_option = ["on", "spread", "queue", "detach"].contains(&word) && !is_program(word);
             is_option
                 .then(|| format!("`{word}` is taken as a program; did you mean `--{word}`?"))
                 .or_else(|| shell_syntax(&run.command, arguments))

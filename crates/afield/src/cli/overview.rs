@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Run and watch programs",
         &[
-            "run", "shell", "ps", "top", "stop", "explain", "log", "queue", "changes", "recover",
+            "run", "shell", "attach", "ps", "top", "stop", "explain", "log", "queue", "changes", "recover",
         ],
     ),
     (
@@ -48,7 +48,8 @@ pub fn definition() -> clap::Command {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
 
     let mut page =
-        "{about}\nThis machine is called home, and the other one a node.\n\n{usage-heading} {usage}\n"
+        "{about}\nThis machine is called home, and the other one a node.\n\
+         `afield help COMMAND` lists a command's options, and `man afield` says more.\n\n{usage-heading} {usage}\n"
             .to_owned();
     for (heading, commands) in groups(&root) {
         page += &format!("\n{header}{heading}:{header:#}\n");
@@ -60,7 +61,6 @@ pub fn definition() -> clap::Command {
 
     page += &format!(
         "\n{header}Options:{header:#}\n{{options}}\n\n\
-         `afield help COMMAND` lists a command's options, and `man afield` says more.\n\n\
          {header}Examples:{header:#}\n{EXAMPLES}"
     );
     root.help_template(page)

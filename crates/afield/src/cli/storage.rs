@@ -45,6 +45,9 @@ pub struct Changes {
     /// Only the changes at or below these paths
     #[arg(value_name = "PATH")]
     pub paths: Vec<PathBuf>,
+    /// Those of this detached job, or of all that match a pattern
+    #[arg(long, value_name = "JOB", conflicts_with_all = ["diff", "dry_run", "scratch_dir"])]
+    pub job: Option<String>,
     /// Show the changes as a unified diff
     #[arg(long, group = "action")]
     pub diff: bool,
@@ -57,8 +60,8 @@ pub struct Changes {
     /// Print a JSON array
     #[arg(long, group = "action")]
     pub json: bool,
-    /// With --keep, overwrite what has changed at home
-    #[arg(long, requires = "keep")]
+    /// Overwrite what has changed at home, or forget a job whose node is gone
+    #[arg(long, requires = "modification")]
     pub force: bool,
     /// With --keep or --discard, check and list the changes, but change nothing
     #[arg(long, requires = "modification")]

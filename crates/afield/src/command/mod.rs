@@ -2,6 +2,7 @@
 
 mod coordinate;
 mod daemons;
+mod detached;
 mod jobs;
 mod nodes;
 mod observe;
@@ -51,6 +52,9 @@ pub fn main() -> u8 {
         let Err(why) = order::main(words.collect());
         afield_proto::print_notice(why);
         return EXIT_INTERNAL;
+    }
+    if first == afield_detached::SUBCOMMAND {
+        return exit_code(detached::processes::part(&words.collect::<Vec<_>>()));
     }
     if first == completion::SUBCOMMAND {
         return exit_code(completion::main(&words.collect::<Vec<_>>()));
@@ -117,7 +121,8 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Init(choice) => init::init(&choice, &load()?),
         Command::Ps(ps) if ps.links => links::links(&load()?, ps.json),
         Command::Ps(ps) => ps::ps(&load()?, ps.json),
-        Command::Stop { pid } => return stop::stop(&load()?, pid),
+        Command::Attach(choice) => return detached::attach::attach(&choice.jobs, &load()?),
+        Command::Stop { jobs } => return stop::stop_all(&load()?, &jobs),
         Command::Checkpoint(choice) => checkpoint::checkpoint(&choice, &load()?),
         Command::Restore(choice) => checkpoint::restore(&choice, &resolve_any(load()?.on_node(&choice.on))?),
         Command::ResumeJob(choice) => checkpoint::resume(&choice, options),
@@ -133,16 +138,25 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             stale_reads::run(&load()?, choice.dismiss)
         }
         Command::Recover(choice) => return recover::recover(&choice, &load()?),
-        Command::Changes(choice) => changes::changes(&choice, &load()?),
+        Command::Changes(choice) => match &choice.job {
+            Some(pattern) => return detached::changes::changes(&choice, pattern, &load()?),
+            None if choice.force && choice.discard => Err(failure!(
+                "--force goes with --discard only for a detached job: add --job"
+            )),
+            None => changes::changes(&choice, &load()?),
+        },
         Command::Lock(choice) => return lock::lock(choice, &load()?),
         Command::Locks(choice) => lock::locks(&choice, &load()?),
         Command::Mail(choice) => return mail::mail(choice.command, &load()?, choice.at.as_deref()),
         Command::Name(choice) => return name::name(choice.command, &load()?, choice.at),
         Command::Log(choice) => log::log(&choice, &load()?),
-        Command::Queue(choice) => queue::queue(&choice, &load()?),
+        Command::Queue(choice) => return queue::queue(&choice, &load()?),
         Command::Top => top::top(&load()?),
         Command::Storage { nodes, json } => return disk_use::show(&nodes, json, &load()?),
         Command::Nodes(choice) => nodes::list::nodes(&choice, &load()?),
+        Command::Node(cli::Node {
+            detached: Some(home), ..
+        }) => detached::processes::gateway(&load()?, &home),
         Command::Node(choice) => match (&choice.command, &choice.purge) {
             (Some(NodeCommand::Edit(command)), _) => return nodes::execute(command, &load()?),
             (Some(NodeCommand::List(choice)), _) => nodes::list::nodes(choice, &load()?),
@@ -159,6 +173,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 ..options
             })?),
             AgentCommand::Start => hub::connect(&load()?, None).map(drop),
+            AgentCommand::Contact { name, url } => detached::processes::contact(&load()?, &name, &url),
             AgentCommand::Reload => agent::reload(&load()?),
             AgentCommand::Stop { force } => agent::stop(&load()?, force),
             AgentCommand::Status { json } => agent::status(&load()?, json),
@@ -216,7 +231,10 @@ fn explain(choice: cli::Explain, settings: Settings) -> Result<(), Failure> {
         Some(Subject::Process(pid)) => checkpoint::follow(pid, settings)?,
         Some(Subject::Program(name)) => (events::latest_run(&settings.runtime(), &name)?, settings),
         None if choice.shortcuts => return shortcuts::shortcuts(&settings, choice.json),
-        None => return programs::programs(&settings, choice.json),
+        None => match crate::job::nested::shell()? {
+            Some(shell) => return output(&explain::last_slow(&settings.runtime(), shell, choice.json)?),
+            None => return programs::programs(&settings, choice.json),
+        },
     };
     output(&explain::report(&settings.runtime(), pid, choice.json)?)
 }

@@ -61,6 +61,14 @@ pub(super) fn names(environment: Environment<'_>, name: &'static str) -> Variabl
     parsed(environment, name, names)
 }
 
+pub(super) fn hosts(
+    environment: Environment<'_>,
+    name: &'static str,
+) -> Variable<Vec<afield_archives::Host>> {
+    let hosts = |text: &str| text.split(',').map(|host| host.trim().parse()).collect();
+    parsed(environment, name, hosts)
+}
+
 /// Validates the names in `files.shortcuts_off`.
 pub(super) fn shortcuts(names: Setting<Vec<String>>) -> Result<Setting<Shortcuts>, ConfigError> {
     let Setting { value, source } = names;

@@ -84,6 +84,8 @@ pub struct FilesTable {
     pub ahead_bytes_max: Entry<u64>,
     pub asked: Entry<PathBuf>,
     pub shortcuts_off: Entry<Vec<String>>,
+    pub download: Entry<bool>,
+    pub download_hosts: Entry<Vec<afield_archives::Host>>,
 }
 
 /// The `[contents]` table, which configures a node's on-disk cache of homes' files.

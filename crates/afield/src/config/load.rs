@@ -81,6 +81,8 @@ impl Settings {
             ahead_answers_max: from.get("AFIELD_FILES_AHEAD_ANSWERS_MAX", number, files.ahead_answers_max, AHEAD_ANSWERS_MAX_DEFAULT)?,
             ahead_bytes_max: from.get("AFIELD_FILES_AHEAD_BYTES_MAX", size, files.ahead_bytes_max, AHEAD_BYTES_MAX_DEFAULT)?,
             shortcuts_off: environment::shortcuts(shortcuts_off)?,
+            download: from.get("AFIELD_FILES_DOWNLOAD", boolean, files.download, true)?,
+            download_hosts: from.get("AFIELD_FILES_DOWNLOAD_HOSTS", environment::hosts, files.download_hosts, Vec::new())?,
             asked: from.get("AFIELD_FILES_ASKED", path, files.asked, caches.join("asked"))?,
             contents_bytes_max: from.get("AFIELD_CONTENTS_BYTES_MAX", size, contents.bytes_max, CONTENTS_BYTES)?,
             contents_directory: from.get("AFIELD_CONTENTS_DIRECTORY", path, contents.directory, caches.join("contents"))?,

@@ -204,6 +204,10 @@ pub struct Settings {
     pub asked: Setting<PathBuf>,
     /// The shortcuts for file requests that are switched off.
     pub shortcuts_off: Setting<Shortcuts>,
+    /// Whether nodes download public software instead of receiving it from home.
+    pub download: Setting<bool>,
+    /// The hosts from which they may, besides the public ones.
+    pub download_hosts: Setting<Vec<afield_archives::Host>>,
     /// Maximum size in bytes of a node's on-disk cache of homes' files.
     pub contents_bytes_max: Setting<u64>,
     /// Directory of a node's on-disk cache of homes' files.

@@ -27,6 +27,7 @@ pub fn cache_policy(settings: &Settings) -> Policy {
     let mut policy = Policy {
         directory: directory.value.clone(),
         most_bytes: limit.value,
+        may_grow: false,
     };
 
     if directory.source == Source::Default
@@ -37,6 +38,9 @@ pub fn cache_policy(settings: &Settings) -> Policy {
         }
         policy.directory = local.join("contents");
     }
+    // A file server's free space says nothing about the user's quota there.
+    policy.may_grow =
+        limit.source == Source::Default && is_local(&policy.directory) && !is_in_memory(&policy.directory);
     policy
 }
 
@@ -117,8 +121,10 @@ fn is_local(path: &Path) -> bool {
     nearest.is_none_or(|file| FileSystem::of(file) == Ok(FileSystem::Local))
 }
 
+/// Returns whether `path` is, or would be created, on tmpfs. ramfs reports no size, which keeps a cache from growing too.
 fn is_in_memory(path: &Path) -> bool {
-    rustix::fs::statfs(path).is_ok_and(|figures| figures.f_type == libc::TMPFS_MAGIC)
+    let nearest = path.ancestors().find_map(|path| rustix::fs::statfs(path).ok());
+    nearest.is_some_and(|figures| figures.f_type == libc::TMPFS_MAGIC)
 }
 
 fn private_directory(base: &Path) -> io::Result<PathBuf> {

@@ -49,6 +49,10 @@ impl fmt::Display for Settings {
             .filter(|it| off.contains(**it))
             .map(|it| it.name());
         line(f, "shortcuts_off", Value::from(Vec::from_iter(names)), source)?;
+        plain(f, "download", &self.download)?;
+        let Setting { value: hosts, source } = &self.download_hosts;
+        let hosts = Vec::from_iter(hosts.iter().map(ToString::to_string));
+        line(f, "download_hosts", Value::from(hosts), source)?;
 
         writeln!(f, "\n[contents]")?;
         plain(f, "bytes_max", &self.contents_bytes_max)?;

@@ -28,6 +28,15 @@ fn open_load(state: &NodeState) -> Option<&Load> {
 
 /// Replaces `any` or a range in the setting `on` by the saved node with the most free computing power.
 pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
+    resolve(settings, false)
+}
+
+/// Like [`resolve_any`], but a process that runs on one of the nodes gets that one, since it can start no job elsewhere.
+pub fn resolve_for_job(settings: Settings) -> Result<Settings, Failure> {
+    resolve(settings, true)
+}
+
+fn resolve(settings: Settings, is_for_job: bool) -> Result<Settings, Failure> {
     if !settings.is_choice() {
         return Ok(settings);
     }
@@ -42,20 +51,9 @@ pub fn resolve_any(settings: Settings) -> Result<Settings, Failure> {
     let runtime = Agent::of(&settings).start_for_job()?;
     let states = client::nodes(&runtime, saved.clone(), OPTIONAL_TIME_MAX)?;
 
-    let usable = std::iter::zip(&states, &saved).filter_map(|(state, node)| Some((open_load(state)?, node)));
-    let is_open = |load: &Load| load.openness == Availability::Open;
-    // On a full node, a job still gets a share of a CPU.
-    let power = |load: &Load| {
-        let share = f64::from(load.cpus) / (load.busy + f64::from(load.guests) + 1.0);
-        load.speed * free_cpus(load).max(share.min(1.0))
-    };
-    let best = usable.max_by(|(one, _), (other, _)| {
-        is_open(one)
-            .cmp(&is_open(other))
-            .then(power(one).total_cmp(&power(other)))
-    });
-
-    let NamedNode { name, .. } = best.map(|(_, node)| node).or(provided.first()).ok_or_else(|| {
+    let usable = std::iter::zip(saved, &states).filter_map(|(node, state)| Some((node, *open_load(state)?)));
+    let best = client::choose(&runtime, usable.collect(), is_for_job)?;
+    let NamedNode { name, .. } = best.as_ref().or(provided.first()).ok_or_else(|| {
         failure!("no {subject} takes jobs now (see `afield nodes`); `--on home` uses this machine")
     })?;
     Ok(settings.on_node(name))

@@ -59,7 +59,7 @@ impl Container {
             private.shared.into_iter().collect()
         });
         view.exclusive
-            .take_if(|_| view.audit.is_none() && view.devices.is_empty());
+            .take_if(|_| view.audit.is_none() && !view.devices.is_required());
 
         // A daemon would resolve the paths of a job with its own `/tmp` in another one.
         let directory = self.project.clone().map(Into::into);

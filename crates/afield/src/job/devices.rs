@@ -66,7 +66,8 @@ pub fn place(plan: &Plan) -> Result<Assignment, Failure> {
 /// The agent must be running. `nodes` must not include a node that is launched by a command such as `srun`,
 /// because asking for its devices would launch it.
 pub fn choose(plan: &Plan, nodes: &[NamedNode]) -> Result<Assignment, Failure> {
-    let mut candidates = suitable(&plan.settings.runtime(), nodes, &plan.view.devices)?;
+    let balances = plan.queue.is_none() && plan.settings.is_choice();
+    let mut candidates = suitable(&plan.settings.runtime(), nodes, &plan.view.devices, balances)?;
     match plan.queue {
         Some(_) => queue::wait(plan, candidates, false),
         None => Ok(Assignment::to_node(
@@ -77,11 +78,12 @@ pub fn choose(plan: &Plan, nodes: &[NamedNode]) -> Result<Assignment, Failure> {
 }
 
 /// Returns the nodes that can provide the devices in `request`, starting with those whose devices are not in
-/// use. Fails if no node can.
+/// use. If it `balances`, the agent picks the first among equals. Fails if no node can.
 fn suitable(
     runtime: &RuntimeDir,
     nodes: &[NamedNode],
     request: &DeviceRequest,
+    balances: bool,
 ) -> Result<Vec<NamedNode>, Failure> {
     let mut reasons = Vec::new();
     for time_max in [FIRST_ASK_TIME.get(), SECOND_ASK_TIME] {
@@ -103,27 +105,35 @@ fn suitable(
                     .filter_map(|device| device.gpu)
                     .min()
                     .filter(|_| request.gpus.is_some());
-                Ok((
+                let rank = (
                     vendor,
                     chosen.iter().map(|device| device.occupancy).max(),
                     load.openness != Availability::Open,
-                ))
+                );
+                Ok((rank, load))
             });
             match offer {
-                Ok(rank) => offers.push((rank, node.clone())),
+                Ok((rank, load)) => offers.push((rank, node.clone(), load)),
                 Err(why) => reasons.push((node.name.clone(), why)),
             }
         }
-        offers.sort_by_key(|(rank, _)| *rank);
-        if let Some(&((best, ..), _)) = offers.first() {
+        offers.sort_by_key(|(rank, ..)| *rank);
+        if let Some(&(best_rank, ..)) = offers.first() {
+            let (best, ..) = best_rank;
             if may_improve && best.is_some_and(|vendor| vendor != Vendor::Nvidia) {
                 continue;
+            }
+            if balances {
+                let equals = offers.iter().filter(|(rank, ..)| *rank == best_rank);
+                let equals = Vec::from_iter(equals.map(|(_, node, load)| (node.clone(), *load)));
+                let chosen = client::choose(runtime, equals, true)?;
+                offers.sort_by_key(|(_, node, _)| Some(node) != chosen.as_ref());
             }
             // Another vendor's GPU is no substitute for a busy one.
             return Ok(offers
                 .into_iter()
-                .filter(|((vendor, ..), _)| *vendor == best)
-                .map(|(_, node)| node)
+                .filter(|((vendor, ..), ..)| *vendor == best)
+                .map(|(_, node, _)| node)
                 .collect());
         }
     }

@@ -6,6 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use afield_deputy::run::program;
+use afield_link::devices::CUDA_VARIABLE;
 use afield_link::secure::files::FileError;
 use afield_proto::print_notice;
 
@@ -28,6 +29,8 @@ pub struct Facts {
     pub outputs: Vec<PathBuf>,
     /// The variable `TMPDIR`.
     pub temporary: Option<OsString>,
+    /// The variable `CUDA_VISIBLE_DEVICES`.
+    pub gpu_selection: Option<String>,
     /// Whether an `afield.toml` has been looked for.
     pub seeks_project: bool,
     pub project: Option<Approved>,
@@ -67,6 +70,7 @@ impl Facts {
                 false => Vec::new(),
             },
             temporary: std::env::var_os("TMPDIR"),
+            gpu_selection: std::env::var_os(CUDA_VARIABLE).map(|list| list.to_string_lossy().into_owned()),
             seeks_project,
             project,
             ignored,

@@ -7,6 +7,7 @@
 mod at_home;
 mod cleaning;
 mod contain;
+pub mod detach;
 mod devices;
 mod facts;
 mod fallback;
@@ -52,7 +53,15 @@ pub fn run(arguments: &Run, options: Options) -> Result<u8, Failure> {
     }) {
         print_notice(note);
     }
+    if detach::is_within_job(arguments)? {
+        return Err(natively(&arguments.command));
+    }
     if nested::is_within_job() {
+        if arguments.detach.detach {
+            bail!(
+                "this command is part of a contained or confined job, which cannot submit a detached one: run it from home"
+            );
+        }
         nested::check(arguments)?;
         return Err(natively(&arguments.command));
     }
@@ -68,6 +77,9 @@ pub fn run(arguments: &Run, options: Options) -> Result<u8, Failure> {
     );
 
     let plan = plan?;
+    if arguments.detach.detach {
+        return detach::submit(&plan, arguments);
+    }
     if plan.container.is_some() && arguments.jupyter_connection.is_some() {
         jupyter::end_with_parent().map_err(about("cannot watch the process that has started the kernel"))?;
     }

@@ -8,9 +8,11 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use afield_agent::ShellProjects;
 use afield_link::contain::DESCRIPTION_PATH;
 use afield_link::devices::Gpus;
 use afield_link::ports::Ports;
+use afield_linux::Pid;
 use afield_text::{printable, shown_path};
 use afield_view::CONFINED_VARIABLE;
 use serde::{Deserialize, Serialize};
@@ -37,6 +39,12 @@ struct Description {
     /// That project's [grants](Project::grants) when the job started.
     #[serde(default)]
     grants: BTreeSet<String>,
+    /// The trees and files that the job holds.
+    #[serde(default)]
+    own: Vec<OsString>,
+    /// If the job is a shell, its pid at home.
+    #[serde(default)]
+    shell: Option<Pid>,
 }
 
 impl Description {
@@ -64,6 +72,8 @@ pub(super) fn describe(plan: &Plan, container: &Container, node: &str) -> Result
         is_at_home: node == "embedded" && (on.value == "home" || on.source == Source::Default),
         project: plan.project.clone().map(Into::into),
         grants: plan.grants.clone(),
+        own: plan.own.iter().map(Into::into).collect(),
+        shell: plan.is_shell.then(Pid::current),
     };
     serde_json::to_vec(&description).map_err(Failure::internal)
 }
@@ -75,6 +85,14 @@ pub fn is_within_job() -> bool {
 
 pub fn is_contained() -> bool {
     std::path::Path::new(DESCRIPTION_PATH).exists()
+}
+
+/// Returns the pid at home of the `afield shell` in which this process runs.
+pub fn shell() -> Result<Option<Pid>, Failure> {
+    Ok(is_contained()
+        .then(Description::read)
+        .transpose()?
+        .and_then(|job| job.shell))
 }
 
 /// Fails unless that job runs on the node that `arguments` name, and has all that they ask for.
@@ -123,6 +141,7 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
     let (name, root) = (file.name(), shown_path(&file.root));
     Err(match difference {
         Difference::UnknownOptions(failure) => failure,
+        Difference::NotHeld => return Ok(()),
         Difference::MissingVolume(entry) => failure!(
             "this command is part of a contained job that lacks the volume `{entry}` of {name}: run it from home, or start the \
              outer job in {root}; to use home's directory instead, add --no-project"
@@ -134,15 +153,30 @@ pub fn check(arguments: &Run) -> Result<(), Failure> {
     })
 }
 
-/// Returns the warning for a shell that has entered `directory`, if it is due one. The agent calls this with the job's `description`
-/// and `environment`.
-pub fn shell_warning(description: &[u8], environment: &[Vec<u8>], directory: &Path) -> Option<String> {
-    let variable = |name: &str| {
-        let value = environment
-            .iter()
-            .find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
-        value.map(|value| OsStr::from_bytes(value).to_owned())
-    };
+/// The agent calls these with a shell's description and environment.
+pub const SHELL_PROJECTS: ShellProjects = ShellProjects {
+    warning: shell_warning,
+    ports: approved_ports,
+};
+
+fn variable_in(environment: &[Vec<u8>], name: &str) -> Option<OsString> {
+    let value = environment
+        .iter()
+        .find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
+    value.map(|value| OsStr::from_bytes(value).to_owned())
+}
+
+/// [`shell_warning`] reports why a project has no options.
+fn approved_ports(description: &[u8], environment: &[Vec<u8>]) -> Option<Ports> {
+    let root = serde_json::from_slice::<Description>(description).ok()?.project?;
+    let approvals = Approvals::read_without_settings(&|name| variable_in(environment, name)).ok()?;
+    let approved = approvals.find(root.as_ref()).filter(|it| it.file.root == root)?;
+    Some(approved.options().ok()?.0.ports())
+}
+
+/// Returns the warning for a shell that has entered `directory`, if it is due one.
+fn shell_warning(description: &[u8], environment: &[Vec<u8>], directory: &Path) -> Option<String> {
+    let variable = |name: &str| variable_in(environment, name);
     let found = serde_json::from_slice(description).map_err(Failure::internal);
     let found = found.and_then(|job| Mismatch::find(&job, directory, &variable));
 
@@ -155,6 +189,10 @@ pub fn shell_warning(description: &[u8], environment: &[Vec<u8>], directory: &Pa
         Difference::MissingVolume(entry) => format!(
             "this shell's container lacks the volume `{entry}` of {name}, so commands use home's directory instead; to work in \
              that project, exit and run `afield shell` in {root}"
+        ),
+        Difference::NotHeld => format!(
+            "this shell does not have the entries of `own` in {name}, so each change there waits for home; to work in that \
+             project, exit and run `afield shell` in {root}"
         ),
         Difference::EndedGrant(grant) => {
             format!(
@@ -174,6 +212,8 @@ struct Mismatch {
 enum Difference {
     MissingVolume(String),
     EndedGrant(String),
+    /// It is another project, and the job lacks an entry of its `own`. That only costs time.
+    NotHeld,
     /// No job could start there.
     UnknownOptions(Failure),
 }
@@ -198,6 +238,7 @@ impl Mismatch {
                 let file = ProjectFile::find(directory).unwrap_or(None);
                 let difference =
                     file.and_then(|file| job.difference(&file, &file.parse().ok()?, has_same_home));
+                let difference = difference.filter(|it| !matches!(it, Difference::NotHeld));
                 return difference.map_or(Ok(None), |_| Err(error.into()));
             }
         };
@@ -231,9 +272,17 @@ impl Description {
             return Some(Difference::MissingVolume(shown_path(entry)));
         }
 
-        let is_own = self.project.as_deref() == Some(file.root.as_os_str());
-        let ended = (&self.grants - &project.grants()).pop_first().filter(|_| is_own);
-        ended.map(|grant| Difference::EndedGrant(printable(&grant)))
+        if self.project.as_deref() == Some(file.root.as_os_str()) {
+            let ended = (&self.grants - &project.grants()).pop_first();
+            return ended.map(|grant| Difference::EndedGrant(printable(&grant)));
+        }
+
+        let entries = project.own.iter().map(toml::Spanned::get_ref);
+        entries
+            .filter(|entry| has_same_home || !entry.starts_with("~"))
+            .filter_map(|entry| file.locate(entry, true, &base))
+            .any(|path| !self.own.iter().any(|it| path.starts_with(it)))
+            .then_some(Difference::NotHeld)
     }
 }
 

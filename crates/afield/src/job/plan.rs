@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use afield_link::copies::Selection;
+use afield_link::devices::Gpus;
 use afield_supervisor::Jobs;
 use afield_view::View;
 
@@ -35,6 +36,8 @@ pub struct Plan {
     pub layers: ViewOptions,
     /// The view that those describe, still without keys, temporary directories and the node's directories.
     pub view: View,
+    /// The project's GPUs. They have no say in the choice of a machine, and join the view after it.
+    pub gpus: Option<Gpus>,
     pub needs: Needs,
     pub container: Option<Container>,
     /// Whether a contained job keeps the user's `TMPDIR`.
@@ -46,6 +49,8 @@ pub struct Plan {
     /// The volumes that only the project's file asks for.
     pub project_volumes: Vec<PathBuf>,
     pub copies: Vec<Selection>,
+    /// The normalized names in the project's key `download`.
+    pub download: BTreeSet<String>,
     /// The canonical paths of the directories that the job holds.
     pub own: Vec<PathBuf>,
     /// The entries of the project's key `own`, as they are written.
@@ -67,7 +72,7 @@ pub struct Plan {
 
 /// Adds the `arguments` that override settings to the `common` options.
 pub fn options(arguments: &Run, common: Options) -> Options {
-    let flag = |is_given| (is_given || arguments.is_shell).then_some(is_given);
+    let flag = |is_given| (is_given || arguments.is_shell || arguments.detach.detach).then_some(is_given);
     Options {
         on: arguments.on.clone(),
         spread: flag(arguments.spread),
@@ -90,6 +95,7 @@ pub fn plan(
 
     let mut layers = arguments.view.clone();
     layers.private_tmp |= added.private_tmp;
+    layers.resources.node_network |= added.node_network;
     layers.resources.node_volume.extend_from_slice(&added.volumes);
     let mut container =
         Container::of(&arguments.contain, added.container.clone())?.map(|container| Container {
@@ -167,6 +173,8 @@ pub fn plan(
         may_get_project: facts.seeks_project && facts.project.is_none() && facts.ignored.is_none(),
         project_volumes: added.volumes,
         copies: added.copies,
+        download: added.download,
+        gpus: added.gpus,
         settings,
         layers,
         view,

@@ -11,7 +11,8 @@
 //! | a node that afield chooses, as for `--on any` | the volumes |
 //! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
 //! | a symbolic link in a path, or a file in place of a directory | that path |
-//! | `--no-network`, or a restricted node without `network` | the ports |
+//! | `--no-network`, or a restricted node without `network` | the ports and `node_network` |
+//! | `--device`, or without a message `--gpus` | the GPUs |
 //! | `--publish` or `--home-port` | each entry that has one of their ports, without a message |
 //!
 //! A job fails if a volume hides home's copy of its program. Only the command itself is checked, so `time target/debug/app` is not.
@@ -23,7 +24,8 @@ use std::path::{Path, PathBuf};
 use afield_confine::copies::{has_other_files, is_copy};
 use afield_confine::paths::enters;
 use afield_link::copies::Selection;
-use afield_link::ports::PortPair;
+use afield_link::devices::Gpus;
+use afield_link::ports::Ports;
 use afield_proto::print_notice;
 use afield_text::{printable, shell_word};
 use afield_view::notice_history::NoticeHistory;
@@ -32,7 +34,6 @@ use super::contain::Container;
 use super::facts::{Facts, Ignored};
 use super::{resources, view};
 use crate::cli::Run;
-use crate::config::ports::Publish;
 use crate::config::{Settings, Source};
 use crate::failure::Failure;
 use crate::project::{Approved, Contain, FileState, Project, ProjectFile, copy_patterns, path_of, tracked};
@@ -43,11 +44,14 @@ pub struct Additions {
     /// The project's directory, if its file applies.
     pub root: Option<PathBuf>,
     pub private_tmp: bool,
+    pub node_network: bool,
+    pub gpus: Option<Gpus>,
     pub volumes: Vec<PathBuf>,
     pub copies: Vec<Selection>,
     pub own: Vec<PathBuf>,
     /// As they are written.
     pub own_entries: Vec<String>,
+    pub download: BTreeSet<String>,
     pub grants: BTreeSet<String>,
     pub container: Option<Container>,
 }
@@ -182,6 +186,8 @@ impl Merger<'_> {
         Ok(Additions {
             root: Some(self.file.root.clone()),
             private_tmp: project.private_tmp,
+            node_network: self.node_network(project)?,
+            gpus: self.gpus(project),
             volumes,
             copies,
             own: project
@@ -190,9 +196,26 @@ impl Merger<'_> {
                 .filter_map(|entry| self.locate(entry.get_ref(), true))
                 .collect(),
             own_entries: Vec::from_iter(project.own.iter().map(|it| it.get_ref().display().to_string())),
+            download: project.download_names(),
             grants: project.grants(),
             container: self.container(project)?,
         })
+    }
+
+    fn gpus(&mut self, project: &Project) -> Option<Gpus> {
+        let (wanted, given) = (project.gpus.0?, self.run.view.devices.request());
+        if !given.is_empty() && given.gpus.is_none() {
+            self.note("the GPUs are left out because of --device; to use them too, add `--gpus all`");
+        }
+        given.is_empty().then_some(wanted)
+    }
+
+    fn node_network(&mut self, project: &Project) -> Result<bool, Failure> {
+        let is_refused = project.node_network && !self.has_network()?;
+        if is_refused {
+            self.note("`node_network` is left out: the job may not use a network");
+        }
+        Ok(project.node_network && !is_refused)
     }
 
     fn note(&mut self, text: impl Display) {
@@ -319,28 +342,11 @@ impl Merger<'_> {
     }
 
     fn container(&mut self, project: &Project) -> Result<Option<Container>, Failure> {
-        let given = self.run.contain.ports();
-        let mut ports = given.clone();
-        let has_ports = !project.published().is_empty() || !project.home_ports.is_empty();
-        if has_ports && !self.has_network()? {
+        let (mut ports, added) = (self.run.contain.ports(), project.ports());
+        if added != Ports::default() && !self.has_network()? {
             self.note("the ports are left out: the job may not use home's network");
         } else {
-            let is_free = |pair: &PortPair| {
-                !given
-                    .published
-                    .iter()
-                    .chain(&given.at_home)
-                    .any(|it| it.overlaps(*pair))
-            };
-            let published = Publish::ports(project.published()).into_iter().filter(is_free);
-            let at_home = project
-                .home_ports
-                .iter()
-                .map(|entry| entry.get_ref().0)
-                .filter(is_free);
-            ports.on_demand = Vec::from_iter(BTreeSet::from_iter(published));
-            ports.at_home = Vec::from_iter(BTreeSet::from_iter(at_home.chain(ports.at_home)));
-            ports.is_automatic |= project.published().contains(&Publish::Auto);
+            ports = ports.with(&added);
         }
 
         Ok((project.contain != Contain::No).then(|| Container {

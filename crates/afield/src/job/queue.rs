@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
+use afield_link::contain::ProjectRoot;
 use afield_link::devices::DeviceRequest;
 use afield_proto::notice::{self, LINE_BREAK};
 use afield_proto::place::NamedNode;
@@ -80,6 +81,7 @@ pub fn wait(plan: &Plan, places: Vec<NamedNode>, home_helps: bool) -> Result<Ass
     let request = QueueRequest {
         priority: plan.queue.unwrap_or_default(),
         command: words.join(" "),
+        project: plan.project.as_deref().map(ProjectRoot::at),
         nodes: places,
         may_run_at_home: home_helps,
         devices: devices.clone(),
@@ -98,6 +100,7 @@ pub fn wait(plan: &Plan, places: Vec<NamedNode>, home_helps: bool) -> Result<Ass
                 names,
                 gpus: None,
                 is_exclusive: true,
+                ..devices.clone()
             };
             Ok(Assignment::to_node(node, exclusive))
         }

@@ -66,7 +66,8 @@ pub fn is_node_open(has_volume: bool, arguments: &Run, settings: &Settings) -> R
     let is_queued = arguments.priority_in_queue().is_some();
     Ok(match settings.on.source {
         Source::Default => is_queued || !arguments.view.devices.request().is_empty(),
-        _ if settings.is_choice() => has_volume || is_queued,
+        // A detached job's node is chosen before it is queued.
+        _ if settings.is_choice() => has_volume || is_queued && !arguments.detach.detach,
         _ => has_volume && matches!(settings.target()?, Target::Any(..)),
     })
 }

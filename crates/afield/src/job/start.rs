@@ -1,6 +1,7 @@
 //! Carries out a job's plan.
 
 use std::io::{self, IsTerminal};
+use std::path::PathBuf;
 use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
@@ -20,13 +21,13 @@ use super::plan::Plan;
 use super::queue::{self, Assignment};
 use super::{cleaning, devices, gradle, nested, periodic, preflight, remedies, retry, summary, view};
 use crate::config::{Settings, Source, Target};
-use crate::contact::choice::resolve_any;
+use crate::contact::choice::resolve_for_job;
 use crate::failure::Failure;
-use crate::project::{git, proposal};
+use crate::project::{Checkout, git, proposal};
 use crate::sys::process::set_variable;
 
-/// Tells a contained job the name of its node.
-const NODE_VARIABLE: &str = "AFIELD_NODE";
+/// Tells a contained or detached job the name of its node.
+pub const NODE_VARIABLE: &str = "AFIELD_NODE";
 
 /// Returns only if the job fails to start.
 pub fn start(plan: &Plan) -> Result<u8, Failure> {
@@ -39,7 +40,7 @@ pub fn start(plan: &Plan) -> Result<u8, Failure> {
 
     preflight::before_job(plan)?;
     let settings = &match plan.picks_node {
-        true => resolve_any(plan.settings.clone())?,
+        true => resolve_for_job(plan.settings.clone())?,
         false => plan.settings.clone(),
     };
     periodic::begin(plan, settings)?;
@@ -109,11 +110,15 @@ fn place(plan: &Plan, settings: &Settings, view: &mut View) -> Result<(Target, S
         settings.allow_home()?;
         note_local(plan);
     }
-    Ok(match target {
+    let (target, name) = match target {
         // Only a node can apply layers.
         Target::Home if !view.is_plain() => (Target::Node(Place::Embedded), "embedded".to_owned()),
         target => (target, name),
-    })
+    };
+    if plan.gpus.is_some() {
+        (view.devices.gpus, view.devices.is_optional) = (plan.gpus, true);
+    }
+    Ok((target, name))
 }
 
 /// Sets the job's variables, and returns what its deputy needs.
@@ -153,8 +158,9 @@ fn job(
         stay: plan.stay,
         allows_lost_workers: plan.allows_lost_workers,
         holdings: Some(Holdings {
-            directories: plan.own.iter().map(Into::into).collect(),
+            directories: held_directories(&plan.own).map(Into::into).collect(),
         }),
+        download: plan.download.clone(),
         copies: plan.copies.clone(),
         project_volumes: (plan.project.as_ref())
             .filter(|_| !plan.project_volumes.is_empty() || !plan.copies.is_empty())
@@ -190,7 +196,7 @@ fn run(mut job: Job, plan: &Plan, settings: &Settings) -> Result<u8, Failure> {
             set_variable(NODE_VARIABLE, &job.place_name);
         }
         match afield_deputy::run::run(&job) {
-            AlternativeStart::Again(lost) if !job.view.devices.is_empty() => {
+            AlternativeStart::Again(lost) if job.view.devices.is_required() => {
                 retry::run_again_with_devices(job, &candidates, plan, lost.why);
             }
             AlternativeStart::Again(lost) => {
@@ -241,6 +247,18 @@ fn refuse_builds(plan: &Plan, why: &str) -> Result<(), Failure> {
         Skew::REMEDY,
         options.join(" ")
     ))
+}
+
+/// Adds the repositories of the linked worktrees among a job's `own` directories. Only one named `.git` is recognized as git's.
+fn held_directories(own: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
+    let worktrees = own
+        .iter()
+        .filter_map(|it| Checkout::at(it))
+        .filter(Checkout::is_linked);
+    let repositories = worktrees
+        .map(|it| it.repository)
+        .filter(|it| it.ends_with(".git"));
+    own.iter().cloned().chain(repositories)
 }
 
 /// Tells a user who has saved nodes that the job uses none of them.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use afield_confine::grant::{Origin, temporary_directory};
 use afield_confine::jail::Jail;
 use afield_confine::paths::{protection, resolve, visibility};
+use afield_link::devices::Gpus;
 use afield_link::secure::Identity;
 use afield_linux::Pid;
 use afield_proto::place::{NamedNode, Place};
@@ -36,6 +37,9 @@ pub fn describe(options: &ViewOptions, settings: &Settings, facts: &Facts) -> Re
         audit: audit.map(|path| resolve(&base.absolute(path)).path),
         ..View::default()
     };
+    if view.devices.gpus == Some(Gpus::All) {
+        view.devices.selection.clone_from(&facts.gpu_selection);
+    }
     view.resources.network = options.resources.node_network;
     if view.resources.network && view.no_network {
         bail!(

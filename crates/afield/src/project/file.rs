@@ -8,6 +8,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
+use afield_archives::normalized_name;
+use afield_link::devices::Gpus;
+use afield_link::ports::Ports;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -32,9 +35,28 @@ pub struct Project {
     pub volumes: Vec<Spanned<PathBuf>>,
     pub copy: Vec<Spanned<String>>,
     pub own: Vec<Spanned<PathBuf>>,
+    download: Vec<Spanned<String>>,
     publish: Option<Spanned<PublishList>>,
     pub home_ports: Vec<Spanned<Port>>,
     pub private_tmp: bool,
+    pub node_network: bool,
+    pub gpus: ProjectGpus,
+}
+
+/// The GPUs that a project's jobs share, if any.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ProjectGpus(pub Option<Gpus>);
+
+impl<'de> Deserialize<'de> for ProjectGpus {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let count = match toml::Value::deserialize(deserializer)? {
+            toml::Value::String(word) if word == "all" => return Ok(Self(Some(Gpus::All))),
+            value => value.as_integer().and_then(|count| u16::try_from(count).ok()),
+        };
+        let count =
+            count.ok_or_else(|| serde::de::Error::custom("expected \"all\" or a count, which may be 0"))?;
+        Ok(Self((count > 0).then_some(Gpus::Count(count))))
+    }
 }
 
 /// Which container a job gets.
@@ -64,24 +86,45 @@ impl Project {
         self.publish.as_ref().map_or(&[], |list| &list.get_ref().0)
     }
 
+    pub fn ports(&self) -> Ports {
+        Ports {
+            published: Vec::new(),
+            on_demand: Publish::ports(self.published()),
+            is_automatic: self.published().contains(&Publish::Auto),
+            at_home: self.home_ports.iter().map(|port| port.get_ref().0).collect(),
+        }
+    }
+
+    /// Returns the names in `download` as package indexes spell them.
+    pub fn download_names(&self) -> BTreeSet<String> {
+        self.download
+            .iter()
+            .map(|name| normalized_name(name.get_ref()))
+            .collect()
+    }
+
     /// Returns whether the files differ only in their comments, their layout, and the order of entries where that means nothing.
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let volumes = |project: &Self| BTreeSet::from_iter(project.volumes.iter().cloned());
         let Self {
             contain,
             private_tmp,
+            node_network,
+            gpus,
             copy,
             volumes: _,
             own: _,
+            download: _,
             publish: _,
             home_ports: _,
         } = self;
         (*contain, *private_tmp, copy) == (other.contain, other.private_tmp, &other.copy)
+            && (*gpus, *node_network) == (other.gpus, other.node_network)
             && volumes(self) == volumes(other)
             && self.grants() == other.grants()
     }
 
-    /// Names the entries that end as soon as the user deletes them, because they open a port or give up some exactness.
+    /// Names the entries that end as soon as the user deletes them, because they open a port, reveal a name or give up some exactness.
     pub fn grants(&self) -> BTreeSet<String> {
         let own = self.own.iter().map(|entry| {
             let path = PathBuf::from_iter(entry.get_ref().components());
@@ -95,12 +138,19 @@ impl Project {
             .home_ports
             .iter()
             .map(|port| format!("`{}` in `home_ports`", port.get_ref().0));
-        own.chain(published).chain(at_home).collect()
+        let names = self
+            .download_names()
+            .into_iter()
+            .map(|name| format!("`{name}` in `download`"));
+        own.chain(published).chain(at_home).chain(names).collect()
     }
 
     /// Removes the [grants](Self::grants) that `other` lacks.
     pub fn retain_grants_of(&mut self, other: &Self) {
         self.own.retain(|entry| other.own.contains(entry));
+        let names = other.download_names();
+        self.download
+            .retain(|name| names.contains(&normalized_name(name.get_ref())));
         self.home_ports.retain(|port| other.home_ports.contains(port));
         if let Some(list) = &mut self.publish {
             list.get_mut().0.retain(|entry| other.published().contains(entry));
@@ -137,6 +187,13 @@ impl Project {
             );
             return Err((entry.span(), why));
         }
+        if let Some(name) = self.download.iter().find(|name| !is_package_name(name.get_ref())) {
+            let why = format!(
+                "`{}` must be the name of a Python package, without a version",
+                name.get_ref()
+            );
+            return Err((name.span(), why));
+        }
         self.validate_ports()?;
         Ok(self)
     }
@@ -156,8 +213,10 @@ impl Project {
             return Err((span, "only with `contain`".to_owned()));
         }
 
-        let at_home = Vec::from_iter(self.home_ports.iter().map(|port| port.get_ref().0));
-        ports::check(&Publish::ports(self.published()), &at_home).map_err(|conflict| {
+        let Ports {
+            on_demand, at_home, ..
+        } = self.ports();
+        ports::check(&on_demand, &at_home).map_err(|conflict| {
             let span = match conflict {
                 Conflict::Published(_) => publish,
                 Conflict::Circle(_) | Conflict::AtHome(_) => home_ports,
@@ -165,6 +224,13 @@ impl Project {
             (span.unwrap_or_default(), format!("{conflict}: name it only once"))
         })
     }
+}
+
+fn is_package_name(text: &str) -> bool {
+    const BYTES_MAX: usize = 128;
+
+    let is_allowed = |next: char| next.is_ascii_alphanumeric() || "._-".contains(next);
+    text.len() <= BYTES_MAX && text.chars().all(is_allowed) && !normalized_name(text).is_empty()
 }
 
 fn descends(path: &Path) -> bool {
@@ -326,12 +392,16 @@ mod tests {
             ("volumes = ['a']\ncopy = ['!a/../b']", "2: `copy`: `!a/../b` must"),
             ("volumes = ['a']\ncopy = ['/a/b']", "2: `copy`: `/a/b` must"),
             ("own = ['']", "1: `own`: `` must be"),
+            ("download = ['a==1']", "1: `download`: `a==1` must be the name"),
+            ("download = ['a',\n'-']", "2: `download`: `-` must be the name"),
             ("own = ['~']", "1: `own`: `~` must be"),
             ("own = ['~/.']", "1: `own`: `~/.` must be"),
             ("own = ['~/a/../..']", "1: `own`: `~/a/../..` must be"),
             ("own = ['/etc']", "1: `own`: `/etc` must be"),
             ("own = [“a”]", "1: the line contains a typographic"),
             ("contain = 'job'", "1: `contain`: expected true, false or"),
+            ("gpus = -1", "1: `gpus`: expected \"all\" or a count"),
+            ("gpus = 'any'", "1: `gpus`: expected \"all\" or a count"),
             ("publish = [80]", "1: `publish`: only with"),
             ("publish = [0]", "1: `publish`: invalid value"),
             (

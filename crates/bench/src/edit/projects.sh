@@ -26,6 +26,17 @@ need_python() { python3 -c 'import ensurepip, tomllib' 2> /dev/null || missing '
 # Tools stay outside the project, so that rsync does not have to compare their files.
 link_tools() { rm -rf "$TOOLS" && mkdir "$TOOLS" && ln -s "$TOOLS" project/.tools; }
 python_tools() { link_tools && python3 -m venv "$TOOLS" && "$TOOLS/bin/pip" install --no-deps "$@"; }
+# Locks the requirements in its arguments for the system's Python, which the node has too.
+uv_project() {
+    mkdir -p project
+    cd project
+    version=$(/usr/bin/python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+    printf '%s\n' '[project]' 'name = "user"' 'version = "1"' "requires-python = '==$version.*'" \
+        "dependencies = [$(for name; do printf '"%s", ' "$name"; done)]" > pyproject.toml
+    uv lock --no-config --python /usr/bin/python3
+}
+wheels() { /usr/bin/python3 -m pip download --only-binary :all: --dest wheels "$@"; }
+mirror() { /usr/bin/python3 -c "$MIRROR_PROGRAM" "$@"; }
 # Appends $1 to the edited file, with the new line's number for each @.
 append() { echo "$1" | sed "s/@/$(($(wc -l < "$edited") + 1))/g" >> "$edited"; }
 # These two consider only what has been written since the edit.
@@ -74,6 +85,50 @@ strsim)
     probe='cargo --version' edited=src/lib.rs tests='cargo test --tests'
     fetch() { crate strsim 0.11.1; } ;;
 
+# `install` gives the copy at home its software, and puts the archives in $MIRROR. `baseline` prints a command that installs them, and tests.
+new-cargo)
+    probe="need rustup cc openssl && /usr/bin/python3 -c 'import tomllib'"
+    # The node cannot see the laptop's `work`.
+    rust='"${PWD%/*/*}/work/rust"'
+    tests="env RUSTUP_HOME=$rust $rust/cargo test --tests"
+    baseline="RUSTUP_HOME=\"\$PWD/.rustup\" sh -c 'rustup toolchain install stable --profile minimal --no-self-update && cargo +stable test --tests'"
+    fetch() { crate strsim 0.11.1; }
+    install() {
+        sysroot=$(rustc --print sysroot) rust=../../work/rust
+        mirror toolchain "$MIRROR" "$sysroot"
+        [ ! -d $rust ] || return 0
+        mkdir -p "$rust/toolchains/${sysroot##*/}"
+        cp -a "$sysroot/bin" "$sysroot"/lib* "$rust/toolchains/${sysroot##*/}"
+        cp "$(command -v rustup)" $rust/cargo
+        printf 'version = "12"\ndefault_toolchain = "%s"\n' "${sysroot##*/}" > $rust/settings.toml
+    } ;;
+new-*)
+    probe="need uv openssl && /usr/bin/python3 -c 'import tomllib'" tests='.venv/bin/python main.py'
+    case $2 in
+    new-torch)
+        fetch() {
+            uv_project torch==2.16.0 numpy==2.4.6
+            printf '%s\n' 'import torch' 'from torch import nn' 'model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 1))' \
+                'optimizer = torch.optim.Adam(model.parameters())' 'for _ in range(5):' '    optimizer.zero_grad()' \
+                '    model(torch.randn(32, 8)).square().mean().backward()' '    optimizer.step()' > main.py
+        } ;;
+    new-sklearn)
+        fetch() {
+            uv_project scikit-learn==1.9.1
+            printf '%s\n' 'from sklearn import datasets, ensemble' 'data = datasets.load_iris(return_X_y=True)' \
+                'print(ensemble.RandomForestClassifier(10).fit(*data).score(*data))' > main.py
+        } ;;
+    new-pytest)
+        # The tests of permissions fail for root.
+        tests='env PYTHONPATH="$PWD/src" .venv/bin/python -m pytest --ignore tests/test_cli.py --ignore tests/test_ipython.py'
+        tests="$tests -k \"not permission_error and not unauthorized\""
+        fetch() { pypi python-dotenv 1.0.1 && uv_project pytest==9.2.0 sh click; } ;;
+    esac
+    sync='uv sync --frozen --no-config --python /usr/bin/python3'
+    baseline="sh -c '$sync && $tests'"
+    # The run leaves the bytecode that a user's environment has.
+    install() { $sync && mirror wheels "$MIRROR" && env -u PYTHONDONTWRITEBYTECODE sh -c "$tests"; } ;;
+
 # An installer's cache is `.store`. Its command takes the place of the tests, and its edit removes what it has installed.
 npm)
     probe='npm --version' tests='npm ci --offline --no-audit --no-fund --no-update-notifier --cache .store'
@@ -95,6 +150,11 @@ uv)
         uv sync --cache-dir .store
         edit
     } ;;
+uv-add)
+    # Its cache is outside the checkout, as a user's is.
+    probe='uv --version' tests='uv add --offline --no-index --find-links wheels --cache-dir ../uv-cache flask'
+    edit() { uv remove --offline --no-index --cache-dir ../uv-cache flask && rm -r ../uv-cache; }
+    fetch() { uv_project && wheels flask==3.1.0; } ;;
 
 # The command of an everyday tool takes the place of the tests too.
 untar)
@@ -150,11 +210,31 @@ django)
         .tools/bin/python -c 'import sqlite3, sys; print(*(row for query in sys.argv[1:] for row in sqlite3.connect("db.sqlite3").execute(query)), sep="\n")' \
             'pragma integrity_check' 'select name from sqlite_master order by 1' 'select app, name from django_migrations order by 1, 2'
     } ;;
+tox)
+    probe=need_python edited=tests/test_itsdangerous/test_signer.py tests='.tools/bin/tox -q'
+    fetch() {
+        pypi itsdangerous 2.2.0
+        link_tools && /usr/bin/python3 -m venv "$TOOLS" && "$TOOLS/bin/pip" install tox==4.73.0
+        cd project
+        wheels 'flit_core<4' pytest==9.2.0 freezegun
+        set_env='set_env = PIP_NO_INDEX=1
+    PIP_FIND_LINKS={tox_root}/wheels'
+        printf '%s\n' '[tox]' 'env_list = py' '[pkgenv]' "$set_env" '[testenv]' "$set_env" 'deps = pytest' '    freezegun' \
+            'commands = pytest -q' > tox.ini
+    }
+    edit() { append 'def test_edit_@(): pass'; }
+    result() { printf %s "$OUTPUT" | grep -o '[0-9]* passed'; } ;;
+pip)
+    probe=need_python edited=README comment='edited'
+    tests='sh -c "/usr/bin/python3 -m venv --clear --without-pip .venv && .tools/bin/pip --python .venv install -q --no-index -f wheels flask"'
+    fetch() { mkdir project && link_tools && /usr/bin/python3 -m venv "$TOOLS" && cd project && echo > README && wheels flask==3.1.0; }
+    result() { new_files .venv/lib | grep '\.py$'; } ;;
 esac
 
 case $1 in
 probe) eval "$probe" ;;
-fetch | edit | result) "$1" ;;
+fetch | edit | install | result) "$1" ;;
 configure) echo "$configure" ;;
+baseline) echo "$baseline" ;;
 tests) echo "$tests" ;;
 esac

@@ -4,6 +4,7 @@ mod big_data;
 mod checkout;
 mod day;
 mod everyday;
+mod new_node;
 mod responsiveness;
 mod setup;
 mod shell;
@@ -35,7 +36,7 @@ const PROJECTS: [Kind; 2] = [Kind::Dotenv, Kind::Strsim];
 /// Options of `afield bench laptop`.
 #[derive(Debug, Args)]
 pub struct LaptopOptions {
-    /// For `laptop`: what to measure [default: all but `break`]
+    /// For `laptop`: what to measure [default: all but `break` and `new-torch`]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     rows: Vec<Row>,
     /// For `laptop`: sizes and durations, in percent of the usual ones
@@ -44,7 +45,7 @@ pub struct LaptopOptions {
     /// For `laptop`: the length of the row `break`
     #[arg(long, hide_short_help = true, default_value_t = 1200, value_name = "N")]
     break_seconds: u32,
-    /// For `laptop`'s rows `untar` to `django`: further options of `afield run`, such as '--own .'
+    /// For `laptop`'s rows `untar` to `pip`: further options of `afield run`, such as '--own .'
     #[arg(
         long,
         hide_short_help = true,
@@ -95,12 +96,24 @@ enum Row {
     Stop,
     /// The first run in a new worktree of that project
     Worktree,
+    /// The very first `cargo test` on a node without Rust, against rustup there, rsync and ssh
+    NewCargo,
+    /// The same for PyTorch with a small model, against `uv sync`
+    NewTorch,
+    /// The same for scikit-learn
+    NewSklearn,
+    /// The same for pytest
+    NewPytest,
     /// The waits of `npm ci` from a warm cache
     Npm,
     /// The waits of `pnpm install` from a warm cache
     Pnpm,
     /// The waits of `uv sync` from a warm cache
     Uv,
+    /// The waits of `uv add`, for a package that is not in its cache
+    UvAdd,
+    /// The waits of `git commit`, `git stash` and a rebase of two commits, against a native run
+    Git,
     /// The waits and the agent's CPU time for `git status` of 2,000 and 20,000 files, cold and after a checkout
     Status,
     /// Removing libffi's sources and unpacking them in a checkout, against a native run and against rsync and ssh
@@ -115,6 +128,10 @@ enum Row {
     Rebuild,
     /// The same for Django's `migrate`, into a new SQLite database
     Django,
+    /// The same for tox in ItsDangerous, after an edit
+    Tox,
+    /// The same for `pip install` of Flask, into a new environment
+    Pip,
 }
 
 impl Row {
@@ -122,7 +139,22 @@ impl Row {
     fn is_everyday(self) -> bool {
         matches!(
             self,
-            Self::Untar | Self::Tsc | Self::Configure | Self::Mypy | Self::Rebuild | Self::Django
+            Self::Untar
+                | Self::Tsc
+                | Self::Configure
+                | Self::Mypy
+                | Self::Rebuild
+                | Self::Django
+                | Self::Tox
+                | Self::Pip
+        )
+    }
+
+    /// Returns whether the row begins with a [node that has no software](new_node).
+    fn has_new_node(self) -> bool {
+        matches!(
+            self,
+            Self::NewCargo | Self::NewTorch | Self::NewSklearn | Self::NewPytest
         )
     }
 
@@ -212,13 +244,23 @@ fn measure(
         Row::Break => day?.after_break(Duration::from_secs(options.break_seconds.into())),
         Row::Stop => day?.after_stop(),
         Row::Worktree => day?.in_worktree(),
+        Row::NewCargo | Row::NewTorch | Row::NewSklearn | Row::NewPytest => {
+            new_node::first_run(laptop, &Recipe(name(row)))
+        }
         Row::Npm => trees::install(laptop, Installer::Npm),
         Row::Pnpm => trees::install(laptop, Installer::Pnpm),
         Row::Uv => trees::install(laptop, Installer::Uv),
+        Row::UvAdd => trees::install(laptop, Installer::UvAdd),
+        Row::Git => trees::git(laptop),
         Row::Status => trees::status(laptop),
-        Row::Untar | Row::Tsc | Row::Configure | Row::Mypy | Row::Rebuild | Row::Django => {
-            Err(Failure::workload_command("this row needs its checkouts"))
-        }
+        Row::Untar
+        | Row::Tsc
+        | Row::Configure
+        | Row::Mypy
+        | Row::Rebuild
+        | Row::Django
+        | Row::Tox
+        | Row::Pip => Err(Failure::workload_command("this row needs its checkouts")),
     }
 }
 
@@ -258,7 +300,7 @@ impl Table<'_> {
             let show =
                 |value: Option<f64>, digits| value.map_or("-".into(), |value| format!("{value:.digits$}"));
             self.options.print_row(&format!(
-                "{:<10}{what:<39} {afield:>9.1} {:>9} {:>7} {:>9}  {unit}",
+                "{:<12}{what:<39} {afield:>9.1} {:>9} {:>7} {:>9}  {unit}",
                 name(row),
                 show(ssh, 1_usize),
                 show(ssh.filter(|ssh| *ssh > 0.0).map(|ssh| afield / ssh), 2),
@@ -267,7 +309,7 @@ impl Table<'_> {
             if runs.len() > 1 {
                 let show = |(least, most): (f64, f64)| format!("{least:.1} to {most:.1}");
                 let of_ssh = ssh_range.map_or(String::new(), |range| format!(", ssh {}", show(range)));
-                let text = format!("{:<10}  range: afield {}{of_ssh}", "", show(afield_range));
+                let text = format!("{:<12}  range: afield {}{of_ssh}", "", show(afield_range));
                 self.options.print_row(&text)?;
             }
 
@@ -305,7 +347,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
             Row::value_variants()
                 .iter()
                 .copied()
-                .filter(|row| *row != Row::Break),
+                .filter(|row| !matches!(row, Row::Break | Row::NewTorch)),
         ),
         named => named.to_vec(),
     };
@@ -313,7 +355,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
     let job_options = options.laptop.job_options.as_deref();
     if !rows.is_empty() && (line.is_some() || job_options.is_some()) {
         return Err(Failure::workload_command(
-            "in `laptop`, --delay and --job-options apply only to --rows untar,tsc,configure,mypy,rebuild,django",
+            "in `laptop`, --delay and --job-options apply only to --rows untar,tsc,configure,mypy,rebuild,django,tox,pip",
         ));
     }
 
@@ -328,7 +370,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
     let user = options.capacity.user.as_deref().map_or(Ok(None), User::named)?;
     let laptop = Laptop::start(options.laptop.percent, options.capacity.contain, user)?;
     options.print_row(&format!(
-        "{:<49} {:>9} {:>9} {:>7} {:>9}",
+        "{:<51} {:>9} {:>9} {:>7} {:>9}",
         "", "afield", "ssh", "ratio", "native"
     ))?;
 
@@ -338,6 +380,10 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
         failures: 0,
     };
     for row in others {
+        let is_optional = row.has_new_node() && options.laptop.rows.is_empty();
+        if is_optional && !laptop.as_user(|| Ok(Recipe(name(row)).probe()))? {
+            continue;
+        }
         table.add(row, || measure(&laptop, row, None, &options.laptop))?;
     }
 

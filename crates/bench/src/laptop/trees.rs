@@ -22,6 +22,7 @@ pub enum Installer {
     Npm,
     Pnpm,
     Uv,
+    UvAdd,
 }
 
 fn figures(what: &str, cost: Cost) -> Vec<Figure> {
@@ -38,6 +39,7 @@ pub fn install(laptop: &Laptop, installer: Installer) -> Result<Vec<Figure>, Fai
         Installer::Pnpm => ("pnpm", ""),
         // `afield init` does not propose this directory.
         Installer::Uv => ("uv", "--own .venv"),
+        Installer::UvAdd => ("uv-add", ""),
     };
     let recipe = Recipe(name.to_owned());
     if !laptop.as_user(|| Ok(recipe.probe()))? {
@@ -58,6 +60,45 @@ pub fn install(laptop: &Laptop, installer: Installer) -> Result<Vec<Figure>, Fai
     // The others leave an installed tree alone.
     if installer == Installer::Npm {
         all.extend(figures("replacing it", checkout.on_node(options, &words)?));
+    }
+    Ok(all)
+}
+
+/// Changes a file three directories deep, and runs git natively and on the node. The first round only fills the caches.
+pub fn git(laptop: &Laptop) -> Result<Vec<Figure>, Failure> {
+    const EDIT: &str = "date +%N >> src/lib/file";
+    let ahead = format!("git switch -q main && date +%N > other && {COMMIT} && git switch -qC topic HEAD~");
+    let commands = [
+        ("commit", EDIT.to_owned(), "git commit -qam edit"),
+        ("stash", EDIT.to_owned(), "git stash -q"),
+        (
+            "rebase",
+            format!("{ahead} && {EDIT} && {COMMIT} && {EDIT} && {COMMIT}"),
+            "git rebase -q main",
+        ),
+    ];
+
+    let checkout = Checkout::empty(laptop, Tool::Afield)?;
+    checkout.at_home(
+        "git init -qb main && git config user.name bench && git config user.email bench@example.invalid",
+    )?;
+    checkout.approve()?;
+    checkout.at_home(&format!(
+        "mkdir -p src/lib && {EDIT} && {COMMIT} && git switch -qc topic"
+    ))?;
+    laptop.disconnect(Network::WIFI)?;
+
+    let mut all = Vec::new();
+    for _ in 0..2 {
+        all.clear();
+        for (what, preparation, words) in &commands {
+            checkout.at_home(preparation)?;
+            let (native, _) = checkout.record_natively(words)?;
+            checkout.at_home(preparation)?;
+            let mut measured = figures(what, checkout.on_node("", words)?);
+            measured[0].native = Some(native);
+            all.extend(measured);
+        }
     }
     Ok(all)
 }

@@ -28,4 +28,4 @@ fi
 # Another HOME keeps the user's shell profile out of the measurement.
 exec "$(PATH=$PATH:/usr/sbin command -v sshd)" -D -E sshd.log -f /dev/null -h "$PWD/key" -o "ListenAddress $1" \
     -o "AuthorizedKeysFile $PWD/key.pub" -o "AuthenticationMethods publickey" -o "StrictModes no" \
-    -o "SetEnv HOME=$PWD XDG_RUNTIME_DIR=/run/user"
+    -o "AcceptEnv HTTPS_PROXY SSL_CERT_FILE" -o "SetEnv HOME=$PWD XDG_RUNTIME_DIR=/run/user"

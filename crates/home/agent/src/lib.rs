@@ -69,9 +69,9 @@ use crate::session::SessionError;
 use crate::session::deaths::shutdown::SHUTDOWN_TIMEOUT;
 
 pub use afield_image::local_cpu;
-pub use files::stale_sources::renew_recorded;
+pub use files::stale_sources::{renew, renew_recorded};
 pub use migration::cpu::PORTABLE;
-pub use options::{ConfigError, Grants, KnownNodes, Loader, Options, saved_hashes};
+pub use options::{ConfigError, Grants, KnownNodes, Loader, Options, ShellProjects, saved_hashes};
 
 /// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);

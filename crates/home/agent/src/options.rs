@@ -38,6 +38,8 @@ pub struct Options {
     pub mapped_files: afield_abi::mapped_files::MappedFiles,
     /// Limits on the FUSE replies that home prefetches to remote nodes.
     pub prefetch_policy: PrefetchBudget,
+    /// The hosts from which nodes may download, besides the public ones. Absent if they may download nothing.
+    pub download_hosts: Option<afield_archives::Hosts>,
     /// Path of the file that records programs' file accesses, for prefetching.
     pub access_history: PathBuf,
     /// Directory for state that must survive a reboot.
@@ -47,7 +49,7 @@ pub struct Options {
     /// A callback that looks up an untrusted node's permissions in the configuration. A node is untrusted if
     /// it has `restrict = true`.
     pub grants: Grants,
-    pub shell_warning: ShellWarning,
+    pub shell_projects: ShellProjects,
     /// Where a node on this machine may have contained jobs' temporary files. Confined jobs do not see these paths.
     pub temporary_directories: Vec<PathBuf>,
     /// Directory for the files that lost programs have not finished.
@@ -96,9 +98,18 @@ impl fmt::Debug for Grants {
     }
 }
 
-/// A function that returns the warning for a shell in a directory, if its container lacks a volume of the project there. It takes the
-/// job's [description](afield_link::contain::Containment::description) and environment.
-pub type ShellWarning = fn(&[u8], &[Vec<u8>], &Path) -> Option<String>;
+/// The functions that compare a running shell with projects' files. Each takes the job's
+/// [description](afield_link::contain::Containment::description) and environment.
+#[derive(Debug, Clone, Copy)]
+pub struct ShellProjects {
+    /// Returns the warning for a directory, if the shell lacks something of the project there.
+    pub warning: fn(&[u8], &Environment, &Path) -> Option<String>,
+    /// Returns the ports that are now approved for the shell's own project.
+    pub ports: fn(&[u8], &Environment) -> Option<afield_link::ports::Ports>,
+}
+
+/// Entries of the form `NAME=VALUE`.
+type Environment = [Vec<u8>];
 
 /// A function that loads the configuration of the agent.
 pub type Loader = Box<dyn Fn() -> Result<Options, ConfigError> + Send + Sync>;

@@ -15,9 +15,9 @@ use crate::processes::{JobMembership, Recipients};
 /// The remote procedures that an untrusted node may call at home. They affect only that node's own guests and
 /// its connection to home.
 const PROCEDURES: &str = "fork children unfork exec name title exit stop crashes needs_cpu unsupported refused deserted \
-    clocks receipts leftovers_changed check_program opened_from_cache keep_stderr listed ports \
+    clocks receipts leftovers_changed check_program opened_from_cache keep_stderr listed ports foreground \
     starves spooling waits notice vacate evict farewell released ping descriptors ignores reap opened maps set is_linked path_of \
-    uses_directories idle_jobs shares_volume";
+    uses_directories idle_jobs shares_volume downloads";
 
 /// The `ioctl` commands allowed to a job with access limits. `TIOCSTI`, for example, is left out because it
 /// could type commands into the user's shell.

@@ -68,50 +68,67 @@ struct Dependencies {
 
 /// Predicts the file requests made when `program` starts.
 pub fn predict_requests(program: &[u8]) -> Vec<Access> {
-    let mut asks = RequestList::default();
     let Some(needs) = dependencies(program) else {
         return Vec::new();
     };
-    asks.file(program, true);
+    let mut process = Process::default();
+    process.asks.file(program, true);
 
-    let Some(interpreter) = &needs.interpreter else {
-        return asks.list;
-    };
-    asks.file(interpreter, true);
-    asks.add(PRELOADED, Operation::Name);
-    asks.file(CACHE, false);
+    if let Some(interpreter) = &needs.interpreter {
+        process.asks.file(interpreter, true);
+        process.asks.add(PRELOADED, Operation::Name);
+        process.asks.file(CACHE, false);
+        process.load(needs, open);
+    }
+    process.asks.list
+}
 
-    let cache = read_cache().unwrap_or_default();
-    let mut wanted: VecDeque<(Vec<u8>, Vec<Vec<u8>>)> = VecDeque::new();
-    let mut known = HashSet::new();
-    let push = |wanted: &mut VecDeque<_>, needs: Dependencies| {
-        let Dependencies {
-            libraries,
-            directories,
-            ..
-        } = needs;
-        wanted.extend(
-            libraries
-                .into_iter()
-                .map(|library| (library, directories.clone())),
-        );
-    };
-    push(&mut wanted, needs);
-
-    while let Some((library, directories)) = wanted.pop_front() {
-        if known.len() >= LIBRARIES_MAX || !known.insert(library.clone()) {
-            continue;
-        }
-        let Some(path) = find(&library, &directories, &cache, &mut asks) else {
-            continue;
-        };
-        if let Some(canonical) = asks.file(&path, false)
-            && let Some(needs) = self::dependencies(&canonical)
-        {
-            push(&mut wanted, needs);
-        }
+/// Predicts the requests of a program that looks for the files `found`, and reads the files `read`.
+pub fn predict_uses(found: &[String], read: &[String]) -> Vec<Access> {
+    let mut asks = RequestList::default();
+    for path in found {
+        asks.resolve(path.as_bytes());
+    }
+    for path in read {
+        asks.file(path.as_bytes(), false);
     }
     asks.list
+}
+
+/// The libraries that one process is expected to have loaded.
+#[derive(Debug, Default)]
+pub struct Process {
+    asks: RequestList,
+    libraries: HashSet<Vec<u8>>,
+    /// The loader's cache, once it has been needed.
+    cache: Option<HashMap<Vec<u8>, Vec<u8>>>,
+}
+
+impl Process {
+    /// Predicts the requests for the further libraries that a `dlopen` of `path` brings. Files are read only through `open`.
+    pub fn predict_dlopen(&mut self, path: &[u8], open: impl Fn(&[u8]) -> Option<File>) -> Vec<Access> {
+        if let Some(needs) = open(path).and_then(|file| parse_dependencies(path, file)) {
+            self.load(needs, open);
+        }
+        std::mem::take(&mut self.asks.list)
+    }
+
+    fn load(&mut self, needs: Dependencies, open: impl Fn(&[u8]) -> Option<File>) {
+        let cache = self.cache.get_or_insert_with(|| read_cache().unwrap_or_default());
+        let count_max = self.libraries.len() + LIBRARIES_MAX;
+        let mut wanted = VecDeque::from([needs]);
+        while let Some(needs) = wanted.pop_front() {
+            for library in needs.libraries {
+                if self.libraries.len() < count_max
+                    && self.libraries.insert(library.clone())
+                    && let Some(path) = find(&library, &needs.directories, cache, &mut self.asks)
+                    && let Some(canonical) = self.asks.file(&path, false)
+                {
+                    wanted.extend(open(&canonical).and_then(|file| parse_dependencies(&canonical, file)));
+                }
+            }
+        }
+    }
 }
 
 /// Predicts the files that are opened when `program` starts.
@@ -227,19 +244,23 @@ fn find(
 
 /// Parses a file's dependencies. Returns `None` unless it is a supported ELF file.
 fn dependencies(path: &[u8]) -> Option<Dependencies> {
-    // The path comes from a guest and may be a device, or a FIFO that blocks on open.
-    let open = || {
-        let mut options = File::options();
-        options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY);
-        options.open(path_of(path))
-    };
+    parse_dependencies(path, open(path)?)
+}
+
+/// Opens a regular file. The path comes from a guest and may be a device, or a FIFO that blocks on open.
+fn open(path: &[u8]) -> Option<File> {
     let is_file = |metadata: Metadata| metadata.is_file();
     std::fs::metadata(path_of(path))
         .is_ok_and(is_file)
         .then_some(())?;
-    let file = open().ok()?;
-    file.metadata().is_ok_and(is_file).then_some(())?;
 
+    let mut options = File::options();
+    options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY);
+    let file = options.open(path_of(path)).ok()?;
+    file.metadata().is_ok_and(is_file).then_some(file)
+}
+
+fn parse_dependencies(path: &[u8], file: File) -> Option<Dependencies> {
     let data = &ReadCache::new(file);
     let header = elf::FileHeader64::<LittleEndian>::parse(data).ok()?;
     let endian = header.endian().ok()?;

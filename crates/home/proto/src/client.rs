@@ -213,6 +213,21 @@ pub fn query_nodes(
     }
 }
 
+/// Returns the one of `nodes` that has the most room. Later choices take this one into account. The agent must be running.
+pub fn choose(
+    runtime: &RuntimeDir,
+    nodes: Vec<(NamedNode, afield_link::control::Load)>,
+    is_for_job: bool,
+) -> Result<Option<NamedNode>, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    };
+    match conversation.ask(&Request::Choose { nodes, is_for_job })? {
+        Answer::Chosen(node) => Ok(node),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Asks the agent to reload its configuration, or to list or close node connections. Returns the address and
 /// name of each node in use. The list is empty if no agent is running.
 pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<NamedNode>, ClientError> {
@@ -401,6 +416,17 @@ pub fn queue(runtime: &RuntimeDir, pid: Pid, change: Change) -> Result<Option<Ve
     };
     match conversation.ask(&Request::ChangeQueue { pid, change })? {
         Answer::Queue(queued) => Ok(queued),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
+/// Removes the jobs of `project` that have not started from the queue, and returns their pids.
+pub fn cancel_queued(runtime: &RuntimeDir, project: &std::ffi::OsStr) -> Result<Vec<Pid>, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Ok(Vec::new());
+    };
+    match conversation.ask(&Request::CancelQueued(project.to_owned()))? {
+        Answer::Cancelled(pids) => Ok(pids),
         _ => Err(conversation.invalid_reply()),
     }
 }

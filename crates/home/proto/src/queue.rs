@@ -14,6 +14,8 @@ pub struct QueueRequest {
     pub priority: i32,
     /// The command line, for display.
     pub command: String,
+    /// The project whose file applies to the job, and in which `afield stop` cancels it.
+    pub project: Option<afield_link::contain::ProjectRoot>,
     /// Nodes on which the job may run. If empty, it must run at home.
     pub nodes: Vec<NamedNode>,
     /// The job may also run at home.

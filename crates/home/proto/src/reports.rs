@@ -189,6 +189,27 @@ pub struct Explained {
     pub all: Vec<Line>,
     /// The whole job's round trips for files, by path.
     pub paths: Paths,
+    /// The downloads that have begun in the job's session while it ran.
+    pub downloads: Vec<Downloaded>,
+    /// Set if the job is a shell that has run such a command.
+    pub last_slow: Option<SlowCommand>,
+}
+
+/// A command in a shell that has often waited for home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowCommand {
+    pub command: String,
+    pub time: Duration,
+    /// The round trips of the shell's job meanwhile.
+    pub all: Vec<Line>,
+    pub paths: Paths,
+}
+
+/// A public archive that a node has downloaded, or has failed to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Downloaded {
+    pub name: String,
+    pub progress: afield_link::downloads::Progress,
 }
 
 /// The state of a node, as shown by `afield nodes`.

@@ -47,6 +47,7 @@ pub use diff::printable;
 pub use keep::{FormerVersion, KeepOptions, Kept, Recovery};
 pub use store::ScratchStore;
 pub use survey::{Change, Conflict, Kind};
+pub use writers::Writers;
 
 /// An error from the copy-on-write store that holds the file changes of `--scratch` jobs.
 #[derive(Debug, thiserror::Error)]

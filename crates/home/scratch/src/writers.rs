@@ -20,10 +20,15 @@ type Key = (u32, u32, u64);
 
 /// Caches one search of `/proc`.
 #[derive(Default)]
-pub(crate) struct Writers(OnceCell<Option<HashMap<Key, Pid>>>);
+pub struct Writers(OnceCell<Option<HashMap<Key, Pid>>>);
 
 impl Writers {
-    pub fn conflict(&self, file: &Item) -> Option<Conflict> {
+    /// Returns whether `file` is open for writing, or if that is unknown.
+    pub fn may_write(&self, file: impl AsFd) -> bool {
+        Item::of(file).map_or(true, |file| self.conflict(&file).is_some())
+    }
+
+    pub(crate) fn conflict(&self, file: &Item) -> Option<Conflict> {
         if file.file_type() != FileType::RegularFile {
             return None;
         }

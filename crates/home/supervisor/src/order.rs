@@ -112,6 +112,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         stay: false,
         allows_lost_workers: false,
         holdings: None,
+        download: [].into(),
         copies: Vec::new(),
         project_volumes: None,
         needs_clock: false,

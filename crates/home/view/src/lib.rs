@@ -55,13 +55,13 @@ pub struct View {
     /// The limits on access to home that are configured for the nodes on which the job has run. A node's
     /// limits still apply after the job leaves it, because the node may have altered the job's code.
     pub restrictions: Vec<Restriction>,
-    /// The node's devices that `--device` and `--gpus` ask for.
+    /// The node's devices that `--device`, `--gpus` or the project's file ask for.
     pub devices: afield_link::devices::DeviceRequest,
     /// The resources that `--node-dir`, `--node-volume` and `--node-network` ask for.
     pub resources: afield_link::resources::NodeResources,
     /// A random number that gives the job its own connection to each node. Jobs share a connection only if
     /// all their settings, including this number, are equal. Set if the job has an audit log, a private
-    /// `/tmp`, devices or [replaceable volumes](Self::has_replaceable_volumes). A job without an audit log may take over
+    /// `/tmp`, required devices or [replaceable volumes](Self::has_replaceable_volumes). A job without an audit log may take over
     /// the number of one that has ended.
     pub exclusive: Option<u64>,
 }
@@ -144,7 +144,7 @@ impl View {
         self.resources.is_contained
             && !directories.is_empty()
             && directories.iter().all(NodeDirectory::is_replaceable)
-            && self.devices.is_empty()
+            && !self.devices.is_required()
             && !self.has_layers()
     }
 

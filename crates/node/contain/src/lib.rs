@@ -82,10 +82,13 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
+pub use init::connections::{PROMPT_TIME, is_unconnected, join, join_late};
 pub use init::ending::is_shell;
 pub use init::mounts::{
     MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, mirrored_temporary, temporary_directory,
 };
+pub use init::names::failure as failed_query;
+pub use init::network::configure as configure_network;
 pub use relay::Relay;
 pub use services::notify_socket;
 pub use terminal_numbers::HomeNumbers;

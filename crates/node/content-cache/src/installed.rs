@@ -93,6 +93,7 @@ mod tests {
         let policy = crate::Policy {
             directory: parent.path().join("store"),
             most_bytes: 0,
+            may_grow: false,
         };
         let store = Store::open(&policy, "home").unwrap();
         let found = |name: &[u8], size: usize, hash: &Hash| {

@@ -5,6 +5,7 @@
 //! ```text
 //! DIRECTORY/total                   total size of all pieces; locked while pieces are added or removed
 //! DIRECTORY/HOME/total              the same for one home, if it has a limit of its own
+//! DIRECTORY/HOME/afield-evicted     which of its pieces have been evicted
 //! DIRECTORY/HOME/xx/yyyy…           a piece whose hash is xxyyyy…
 //! ```
 //!
@@ -19,6 +20,7 @@
 
 pub mod account;
 pub mod direct;
+mod evicted;
 pub mod installed;
 mod quota;
 pub mod space;
@@ -41,7 +43,7 @@ use tracing::{debug, warn};
 use account::Account;
 use direct::DirectAccess;
 use quota::{CacheQuota, Scope};
-use space::Amount;
+use space::{Amount, Reserve, Space};
 
 /// Minimum interval between updates of a cached chunk's last-use time.
 const TOUCH_INTERVAL: Duration = Duration::from_mins(1);
@@ -69,6 +71,8 @@ pub struct Policy {
     pub directory: PathBuf,
     /// Maximum cache size in bytes; 0 disables the cache.
     pub most_bytes: u64,
+    /// Whether the cache may exceed that, up to its [share](space::Space::cache_share) of the disk when a session starts.
+    pub may_grow: bool,
 }
 
 impl Policy {
@@ -124,11 +128,17 @@ impl Store {
             }
         }
 
-        let store_quota =
-            CacheQuota::open(&policy.directory, Scope::AllHomes, policy.most_bytes).map_err(|source| {
-                let path = policy.directory.clone();
-                StoreError::Directory { path, source }
-            })?;
+        let open_quota = || {
+            let mut quota = CacheQuota::open(&policy.directory, Scope::AllHomes, policy.most_bytes)?;
+            if policy.may_grow {
+                quota.grow()?;
+            }
+            Ok(quota)
+        };
+        let store_quota = open_quota().map_err(|source| {
+            let path = policy.directory.clone();
+            StoreError::Directory { path, source }
+        })?;
         Ok(Self {
             directory,
             quota: store_quota,
@@ -192,8 +202,9 @@ impl Store {
     /// Fails on an I/O error.
     pub fn clear(&self) -> Result<(), StoreError> {
         let cleared = || {
-            let _all = self.quota.lock()?;
-            quota::clear(&self.directory)
+            let mut all = self.quota.lock()?;
+            quota::clear(&self.directory)?;
+            all.recount()
         };
         cleared().map_err(|source| self.failed(source))
     }
@@ -258,6 +269,32 @@ impl Store {
         self.request(wanted)?.read()
     }
 
+    /// Returns whether the cache has a file for this chunk, which may be corrupt.
+    pub fn has(&self, wanted: &Hash) -> bool {
+        self.path(wanted).exists()
+    }
+
+    /// Gives a chunk another name, under which it outlasts its eviction. The chunk may be corrupt.
+    pub fn link(&self, wanted: &Hash, name: &Path) -> io::Result<()> {
+        fs::hard_link(self.path(wanted), name)
+    }
+
+    /// Returns whether `bytes` can be written without an eviction for the disk's reserve.
+    pub fn has_room(&self, bytes: u64) -> io::Result<bool> {
+        let space = Space::of(&File::open(&self.directory)?)?;
+        Ok(space.shortage(Reserve::Cache, Amount::file(bytes)) == Amount::ZERO)
+    }
+
+    /// Creates a file without a name on the cache's disk. It does not count towards the cache's size.
+    pub fn temporary_file(&self) -> io::Result<File> {
+        tempfile::tempfile_in(&self.directory)
+    }
+
+    /// Counts how many of the `missing` chunks the cache has had before, or has refused, for lack of space.
+    pub fn count_evicted<'a>(&self, missing: impl Iterator<Item = &'a Hash>) -> usize {
+        evicted::count(&self.directory, missing.map(|hash| self.path(hash)))
+    }
+
     /// Evicts chunks of all homes, so that the disk's reserve stays free when `more` is written.
     pub fn make_room(&self, more: Amount) -> io::Result<()> {
         self.quota.lock()?.make_room(more).map(drop)
@@ -281,6 +318,7 @@ impl Store {
         let mut share = self.share.as_ref().map(CacheQuota::lock).transpose()?;
         for (count, (path, piece)) in missing.iter().enumerate() {
             if !quota.make_room(Amount::file(piece.len() as u64))? {
+                evicted::record(missing[count..].iter().map(|(path, _)| path.as_path()).collect());
                 return Ok(count);
             }
             if let Some(share) = &mut share {

@@ -19,6 +19,7 @@ use afield_sync::{Mutex, MutexGuard, rank};
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
 
+use crate::evicted;
 use crate::space::{Amount, Reserve, Space};
 
 /// The name prefix of temporary files that are still being written.
@@ -93,6 +94,21 @@ impl CacheQuota {
         })
     }
 
+    /// Raises the limit to the cache's [share](Space::cache_share) of its disk.
+    pub fn grow(&mut self) -> io::Result<()> {
+        // Waiting for the lock would delay a job's start by another session's eviction.
+        let mut bytes = [0; 8];
+        let count = self.total.read_at(&mut bytes, 0)?;
+        let cached = if count == bytes.len() {
+            u64::from_le_bytes(bytes)
+        } else {
+            0
+        };
+
+        self.most_bytes = self.most_bytes.max(Space::of(&self.total)?.cache_share(cached));
+        Ok(())
+    }
+
     /// Blocks until the caller has exclusive access for adding data to the disk cache.
     pub fn lock(&self) -> io::Result<QuotaGuard<'_>> {
         // A home's quota is locked under that of all homes.
@@ -148,6 +164,12 @@ impl QuotaGuard<'_> {
         self.save()
     }
 
+    /// Recomputes the total.
+    pub fn recount(&mut self) -> io::Result<()> {
+        self.count()?;
+        self.save()
+    }
+
     fn count(&mut self) -> io::Result<()> {
         self.bytes = self.all()?.iter().map(|piece| piece.bytes).sum();
         Ok(())
@@ -198,7 +220,7 @@ impl QuotaGuard<'_> {
 
         let (recently, random) = (SystemTime::now() - RECENT_TIME, RandomState::new());
         all.sort_by_cached_key(|piece| (piece.used.min(recently), random.hash_one(&piece.path)));
-        let mut oldest = all.into_iter();
+        let (mut oldest, mut gone) = (all.iter(), Vec::new());
         while excess != Amount::ZERO
             && let Some(piece) = oldest.next()
         {
@@ -208,7 +230,9 @@ impl QuotaGuard<'_> {
             }
             self.bytes -= piece.bytes;
             excess = excess.minus(Amount::file(piece.bytes));
+            gone.push(piece.path.as_path());
         }
+        evicted::record(gone);
         self.save()
     }
 
@@ -256,6 +280,7 @@ pub fn bytes_of(home: &Path) -> io::Result<u64> {
 
 /// Removes the chunks in a home's directory, and the subdirectories that held nothing else.
 pub fn clear(home: &Path) -> io::Result<()> {
+    crate::remove(&evicted::path_in(home));
     for piece in files_of(home)? {
         match fs::remove_file(&piece.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

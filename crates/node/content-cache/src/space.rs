@@ -13,6 +13,9 @@ use std::os::fd::AsFd;
 use afield_linux::quota::{self, Quota};
 use rustix::process::{getegid, geteuid};
 
+/// The most that the cache takes without being told to. An eviction lists all chunks, which must not take long.
+const SHARE_BYTES_MAX: u64 = 32 << 30;
+
 /// A size on a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Amount {
@@ -119,6 +122,15 @@ impl Space {
         }
     }
 
+    /// Returns a quarter of the space that would be free without the `cached` bytes, so that filling the cache does not lower it.
+    pub fn cache_share(&self, cached: u64) -> u64 {
+        match self.size.bytes {
+            // The file system does not say.
+            u64::MAX => 0,
+            size => (self.free.bytes.saturating_add(cached).min(size) / 4).min(SHARE_BYTES_MAX),
+        }
+    }
+
     /// Returns how much must be removed for the reserve to be free after `more` has been written.
     pub fn shortage(&self, reserve: Reserve, more: Amount) -> Amount {
         reserve.of(self.size).plus(more).minus(self.free)
@@ -128,6 +140,22 @@ impl Space {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_share_depends_on_what_others_leave() {
+        let disk = |free_gib: u64| Space::new([1 << 40, free_gib << 30], [0, 0]);
+        assert_eq!(disk(40).cache_share(0), 10 << 30);
+        assert_eq!(disk(30).cache_share(10 << 30), 10 << 30);
+        assert_eq!(disk(900).cache_share(0), SHARE_BYTES_MAX);
+        assert_eq!(Space::new([0, 0], [0, 0]).cache_share(0), 0);
+
+        let quota = Quota {
+            limits_kib: [20 << 20, 0],
+            used_bytes: 12 << 30,
+            ..Quota::default()
+        };
+        assert_eq!(disk(900).within(&quota).cache_share(0), 2 << 30);
+    }
 
     #[test]
     fn a_near_quota_counts_like_a_full_disk() {

@@ -21,6 +21,7 @@ impl StoreDirectory {
         let policy = Policy {
             directory: self.path.clone(),
             most_bytes,
+            may_grow: false,
         };
         let key = Fingerprint::from_bytes(hash(home.as_bytes()));
         Store::open(&policy, &key.to_hex()).unwrap()
@@ -47,6 +48,22 @@ fn chunks_are_shared_between_sessions() {
     assert_eq!(other.read(&wanted), Some(piece(1)));
     assert_eq!(other.read(&hash(b"other")), None);
     assert_eq!(other.add([(wanted, &piece(1)[..])]).unwrap(), 0);
+}
+
+#[test]
+fn evictions_are_remembered_until_the_home_clears_its_part() {
+    let place = StoreDirectory::new();
+    let store = place.store("a", 10_000);
+    let mut lost = Vec::from_iter((0..30).map(|number| keep(&store, &piece(number))));
+    lost.retain(|hash| store.read(hash).is_none());
+    assert!(lost.len() >= 20);
+
+    let later = place.store("a", 10_000);
+    assert_eq!(later.count_evicted(lost.iter()), lost.len());
+    assert_eq!(later.count_evicted([hash(b"new")].iter()), 0);
+    assert_eq!(place.store("b", 10_000).count_evicted(lost.iter()), 0);
+    later.clear().unwrap();
+    assert_eq!(later.count_evicted(lost.iter()), 0);
 }
 
 #[test]
@@ -82,6 +99,7 @@ fn store_is_private_to_its_owner() {
     let policy = Policy {
         directory: place.path.clone(),
         most_bytes: 1,
+        may_grow: false,
     };
     assert!(matches!(Store::open(&policy, "a"), Err(StoreError::Shared(_))));
 }
@@ -114,7 +132,7 @@ fn bytes_in(directory: &Path) -> u64 {
     entries
         .map(|entry| match entry.path() {
             path if path.is_dir() => bytes_in(&path),
-            path if path.ends_with("total") => 0,
+            path if path.ends_with("total") || path == evicted::path_in(directory) => 0,
             // A session may have removed the file in the meantime.
             path => fs::metadata(path).map_or(0, |status| status.len()),
         })

@@ -163,11 +163,12 @@ impl Bridge {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
         let lock = self.open("lock")?;
         rustix::fs::flock(&lock, FlockOperation::LockExclusive).map_err(|errno| io("lock")(errno.into()))?;
-        let options = match limits.to_ascii_lowercase().contains("devices") {
-            true => limits.to_owned(),
-            false => format!("devices=all {limits}"),
-        };
-        admission::add(&self.path("authorized_homes"), &options, home, "by ssh")?;
+        admission::add(
+            &self.path("authorized_homes"),
+            &account_options(limits),
+            home,
+            "by ssh",
+        )?;
         let mut state = self.open("daemon")?;
         match rustix::fs::flock(&state, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => self.start(
@@ -306,6 +307,14 @@ impl Bridge {
             }
         })
         .map_err(io("listen"))
+    }
+}
+
+/// Returns the options of a home on its own account, which has all devices unless its `limits` name some.
+pub fn account_options(limits: &str) -> String {
+    match limits.to_ascii_lowercase().contains("devices") {
+        true => limits.to_owned(),
+        false => format!("devices=all {limits}"),
     }
 }
 

@@ -25,7 +25,7 @@ impl HomeCache {
     }
 
     /// Opens the store for a session. Returns `None` if caching is disabled or unavailable.
-    pub(crate) fn for_session(&self) -> Option<Store> {
+    pub fn for_session(&self) -> Option<Store> {
         if self.policy.most_bytes == 0 {
             return None;
         }
@@ -53,7 +53,7 @@ impl HomeCache {
         }
         Ok(CacheUsage {
             bytes,
-            bytes_max: self.policy.most_bytes.min(self.most_bytes.unwrap_or(u64::MAX)),
+            bytes_max: store.bytes_max().min(self.most_bytes.unwrap_or(u64::MAX)),
         })
     }
 

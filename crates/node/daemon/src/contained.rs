@@ -134,7 +134,7 @@ pub(crate) fn start(
         error: None,
     };
 
-    let home_ports = spawn
+    *job.home_ports.lock() = spawn
         .containment
         .as_ref()
         .map(|it| it.ports.leading_home())
@@ -146,7 +146,6 @@ pub(crate) fn start(
         supervisor: Arc::clone(supervisor),
         listener,
         job: Arc::clone(&job),
-        home_ports,
         temporary: (spawn.containment.as_ref())
             .and_then(|it| afield_contain::mirrored_temporary(it, spawn.pid)),
         refused_ports: Arc::clone(&monitor.refused_ports),
@@ -262,6 +261,10 @@ impl Monitor {
             FromInit::Ports(report) => {
                 let home = &self.supervisor.context.home;
                 home.ports(relay, report).map_err(io::Error::other)
+            }
+            FromInit::Foreground(command) => {
+                let home = &self.supervisor.context.home;
+                home.foreground(relay, command).map_err(io::Error::other)
             }
             FromInit::Listening(port) => {
                 self.refused_ports.note_server(port);

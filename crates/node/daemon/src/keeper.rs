@@ -24,13 +24,14 @@ use afield_fuse_server::receipts;
 use afield_guests::quota::Quota;
 use afield_guests::sys::signals;
 use afield_link::contain::TERMINATION_TIME_MAX;
+use afield_link::outage::format_duration;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
 use afield_linux::{Pid, Timer, pidfd, proc};
 use afield_sync::{Mutex, rank};
 use afield_tree::Tree;
 use afield_undelivered::directory::{Claim, Directory};
-use afield_undelivered::format::Header;
+use afield_undelivered::format::{Ending, Header};
 use afield_undelivered::ledger::Batch;
 use afield_undelivered::now_ms;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -144,6 +145,8 @@ struct State {
     ended: HashSet<Pid>,
     /// When jobs have got `SIGTERM`.
     terminated: HashMap<Pid, Instant>,
+    /// The jobs whose end has been [explained](Keeper::explain).
+    explained: HashSet<Pid>,
     survey: orphans::Survey,
     last_error: Option<io::ErrorKind>,
     /// Since when the session has had neither contact nor anything that home lacks.
@@ -210,6 +213,7 @@ impl Keeper {
                 session: id.clone(),
                 machine: format!("{:.64}", hello.origin.machine),
                 keep_seconds: days.map(|days| u64::from(days) * 86_400),
+                ending: None,
             },
             acts_alone: !directories.is_empty() || hello.resources.network,
             description: Detached {
@@ -313,6 +317,62 @@ impl Keeper {
         state.ended.extend(overdue.map(|(job, _)| *job));
     }
 
+    /// Leaves home the `cause` for which the node is about to end `job`, unless that is ending already.
+    fn explain(&self, state: &mut State, job: &Job, cause: &str) {
+        let is_ending = state.ended.contains(&job.pid) || state.terminated.contains_key(&job.pid);
+        // Any other job is known to end with its home. Without receipts, the node must keep nothing.
+        let is_reported = self.acts_alone && self.context.receipts.is_enabled();
+        if is_ending || !is_reported || !state.explained.insert(job.pid) {
+            return;
+        }
+
+        let ending = Ending {
+            job: job.clone(),
+            cause: format!("{cause:.1000}"),
+        };
+        if let Err(error) = self
+            .claim(&mut state.claim)
+            .and_then(|claim| claim.report(ending))
+        {
+            warn!(
+                "home will not learn that job {} is ended because {cause}: {error}",
+                job.pid
+            );
+        }
+    }
+
+    /// Explains the end of `jobs` at the end of the grace period or of the node.
+    fn explain_all(&self, state: &mut State, jobs: &BTreeSet<Arc<Job>>) {
+        let cause = match self.quota.is_draining() {
+            true => "the node was shutting down".to_owned(),
+            false => format!(
+                "the node keeps a job for only {} without its home (`link.grace_seconds`)",
+                format_duration(self.grace)
+            ),
+        };
+        for job in jobs {
+            self.explain(state, job, &cause);
+        }
+    }
+
+    /// Marks the jobs that can do nothing more as ended.
+    fn end_stuck_jobs(&self, state: &mut State) {
+        let stuck = state.survey.stuck_jobs(&self.context, &self.tree, &self.files);
+        if stuck.is_empty() {
+            return;
+        }
+
+        let mut waits = state.survey.waits.clone();
+        waits.retain(|(pid, _)| stuck.contains(pid));
+        for job in orphans::unfinished_jobs(&self.context) {
+            if let Some((_, wait)) = waits.iter().find(|(pid, _)| *pid == job.pid) {
+                let cause = format!("it was waiting {wait}, and could never continue after home's restart");
+                self.explain(state, &job, &cause);
+            }
+        }
+        state.ended.extend(stuck);
+    }
+
     fn run(&self, requests: &OwnedFd) {
         let timeout = Timespec {
             tv_sec: 0,
@@ -403,12 +463,13 @@ impl Keeper {
             let time = self.grace.saturating_sub(TERMINATION_TIME_MAX);
             let is_over = is_draining || silence >= time.min(ORPHAN_TIME_MAX.get());
             let ending = (state.is_orphan && is_over && self.acts_alone).then(|| self.jobs(state));
+            if ending.is_some() {
+                self.explain_all(state, &orphans::unfinished_jobs(&self.context));
+            }
             let ending = ending.into_iter().flatten().map(|job| job.pid);
             self.terminate(state, ending.chain(requests.terminations.iter().copied()));
             if state.is_orphan && is_due {
-                state
-                    .ended
-                    .extend(state.survey.stuck_jobs(&self.context, &self.tree, &self.files));
+                self.end_stuck_jobs(state);
             }
             state
                 .ended
@@ -418,6 +479,7 @@ impl Keeper {
         } else {
             state.ended.clear();
             state.terminated.clear();
+            state.explained.clear();
         }
 
         let jobs = silence.map(|_| self.jobs(state)).unwrap_or_default();
@@ -566,6 +628,7 @@ impl Keeper {
 
     /// Kills the guests, and leaves their undelivered writes for home's next contact.
     pub fn finish(&self) {
+        let jobs = orphans::unfinished_jobs(&self.context);
         let guests = self.context.guests.lock().pids();
         guests
             .into_iter()
@@ -578,6 +641,13 @@ impl Keeper {
         let state = &mut *self.state.lock();
         if std::mem::replace(&mut state.is_finished, true) {
             return;
+        }
+        let away = |contact_ms| Duration::from_millis(now_ms().saturating_sub(contact_ms));
+        if state
+            .contact_ms
+            .is_some_and(|time| away(time) + STEP >= self.grace)
+        {
+            self.explain_all(state, &jobs);
         }
         let saved = self.save(state, true);
         if let Err(error) = saved.and(state.claim.take().map_or(Ok(()), Claim::release)) {

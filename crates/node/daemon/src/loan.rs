@@ -88,7 +88,7 @@ impl LoanState {
 
     /// Reserves the loan again, unless it is outdated or the owner has changed the session's `limits`.
     pub fn renew(&self, loan: &Loan, limits: &Limits) -> bool {
-        let is_renewed = self.may_renew(limits) && self.lender.renew(loan);
+        let is_renewed = self.may_renew(limits) && self.lender.renew(loan, self.is_held());
         self.is_held.fetch_or(is_renewed, Ordering::SeqCst);
         is_renewed
     }

@@ -50,6 +50,15 @@ pub fn leave() -> io::Result<()> {
     enter_scope("node")
 }
 
+/// Returns whether systemd ends all of the user's processes after their last logout.
+///
+/// # Errors
+///
+/// Fails if logind does not answer.
+pub fn is_ended_at_logout() -> io::Result<bool> {
+    Ok(logind::is_in_login() && manager_outlives_login()? && !logind::is_true(logind::USER, "Linger")?)
+}
+
 /// Moves an agent out of the unit in which it happened to be started. It stays in a system service, which may be a batch
 /// system's or outlive the user's service manager.
 ///

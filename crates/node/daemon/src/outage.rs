@@ -214,7 +214,11 @@ impl Watcher {
         let since = std::mem::replace(&mut survey.time, uptime()).saturating_sub(self.began);
         let counts = std::mem::take(&mut survey.sleep_counts);
 
-        for thread in threads(context) {
+        // A contained job's programs say more than its relay.
+        let mut all = members(context, requests.keys().copied());
+        all.extend(threads(context));
+
+        for thread in all {
             let (earlier, request) = (
                 survey.reported.entry(thread.job).or_default(),
                 requests.remove(&thread.tid),
@@ -227,11 +231,14 @@ impl Watcher {
             if counts.get(&thread.tid) != Some(&count) {
                 continue;
             }
-            let Call::Blocked(call) = call_now(thread.tid) else {
+            let number = if is_executing(thread.tid) {
+                Some(nr::EXECVE)
+            } else if let Call::Blocked(call) = call_now(thread.tid) {
+                call.map(|call| call.number)
+            } else {
                 continue;
             };
 
-            let number = call.map(|call| call.number);
             let waits = match number {
                 // The child's own call says more.
                 Some(nr::WAIT4 | nr::WAITID) => false,
@@ -269,6 +276,29 @@ impl Watcher {
 /// Returns a value that stays the same for as long as a thread does not wake up.
 fn sleep_count(tid: Pid) -> Option<u64> {
     proc::Status::of(tid).ok()?.number("voluntary_ctxt_switches")
+}
+
+/// Returns whether a thread has given up its old program, and has yet to map the new one. It may wait for home to close a file,
+/// and reading its current call would then block too.
+fn is_executing(tid: Pid) -> bool {
+    let is_empty = |status: &proc::Status, key| status.number::<u64>(key) == Some(0);
+    proc::Status::of(tid).is_ok_and(|status| is_empty(&status, "VmExe") && is_empty(&status, "VmLib"))
+}
+
+/// Returns those of the threads `tids` that run a contained job's programs. Each has the pid of its relay, since home knows no other.
+fn members(context: &Context, tids: impl Iterator<Item = Pid>) -> Vec<Thread> {
+    let guests = &context.guests;
+    let describe = |tid: Pid| {
+        let pid = guests.member(tid)?.guest;
+        let job = guests.lock().process(pid)?.deferral.0;
+        Some(Thread {
+            tid,
+            pid,
+            job,
+            call: None,
+        })
+    };
+    tids.filter_map(describe).collect()
 }
 
 fn threads(context: &Context) -> Vec<Thread> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use afield_abi::mapped_files::MappedFiles;
 use afield_context::threads::start;
 use afield_fuse_server::FuseServer;
+use afield_fuse_server::contents::{self, DiskCache};
 use afield_fuse_server::receipts;
 use afield_guests::contained::ToInit;
 use afield_image::Clocks;
@@ -13,6 +14,7 @@ use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::copies::{CopyReply, CopyRequest, Selection};
 use afield_link::devices::Inventory;
+use afield_link::downloads::{Offer, Prefix};
 use afield_link::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use afield_link::resources::{Claims, NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
@@ -250,6 +252,15 @@ impl Node for Server {
         })
     }
 
+    fn download(&self, offer: Offer) -> Result<(), SessionError> {
+        Ok(contents::start_download(&self.files, offer)?)
+    }
+
+    fn name_chunks(&self, id: u32, chunks: Vec<Prefix>, is_last: bool) -> Result<(), SessionError> {
+        let named = |cache: &DiskCache| cache.downloads.name(id as usize, chunks, is_last);
+        Ok(self.files.contents().map_or(Ok(()), named)?)
+    }
+
     fn disable_shortcuts(&self, shortcuts: Shortcuts) -> Result<(), SessionError> {
         self.files.disable(shortcuts);
         Ok(())
@@ -330,6 +341,14 @@ impl Node for Server {
         {
             // The node's user may not be permitted to lower a nice value.
             debug!("priority of {pid}: {error}");
+        }
+        Ok(())
+    }
+
+    fn set_ports(&self, pid: Pid, ports: afield_link::ports::Ports) -> Result<(), SessionError> {
+        if let Some(job) = self.supervisor.context.guests.job(pid) {
+            *job.home_ports.lock() = ports.leading_home();
+            job.tell(&ToInit::Ports(ports));
         }
         Ok(())
     }

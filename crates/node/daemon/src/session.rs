@@ -124,6 +124,12 @@ pub enum SessionError {
     Io(#[from] io::Error),
 }
 
+impl From<afield_downloads::Excess> for SessionError {
+    fn from(error: afield_downloads::Excess) -> Self {
+        Self::Violation(error.to_string())
+    }
+}
+
 impl From<ReceiveError> for SessionError {
     fn from(error: ReceiveError) -> Self {
         Self::Violation(error.to_string())
@@ -346,6 +352,9 @@ fn serve_sandbox(
     )?;
     let (context, tree) = (Arc::clone(&supervisor.context), Arc::clone(&supervisor.tree));
 
+    if let Some(cache) = files.contents() {
+        cache.permit_downloads(limits.has_network);
+    }
     if hello.resources.network {
         supervisor.sockets.network.enable();
     }

@@ -151,7 +151,13 @@ impl Spawner {
         let handles = self.supervisor.proxies.handles();
         match task {
             Task::Start(mut spawn, states) => {
-                self.sandbox.loan().apply(&mut spawn);
+                let loan = self.sandbox.loan();
+                loan.apply(&mut spawn);
+                if let Some(text) = loan.shortfall()
+                    && let Err(error) = self.supervisor.context.home.notice(spawn.pid, text.to_owned())
+                {
+                    debug!("notifying home: {error}");
+                }
                 let seekable = note_objects(handles, &spawn.descriptors);
                 self.supervisor
                     .proxies
@@ -364,6 +370,10 @@ impl Spawner {
         let granted = granted.as_ref().unwrap_or(&self.limits);
         if let Some(why) = granted.closed(crate::sys::wall::moment()) {
             return Err(failure(&why, Errno::EPERM));
+        }
+
+        if let Some(cache) = self.files.contents() {
+            cache.permit_downloads(granted.has_network);
         }
 
         let uses_network = self.limits.has_network && self.supervisor.sockets.network.is_enabled();

@@ -2,11 +2,12 @@
 //! files, detected GPUs, and device files that a home requests by path.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use afield_link::devices::{Device, Inventory, NAMES_MAX, Vendor};
+use afield_link::devices::{Device, Inventory, NAMES_MAX, Occupancy, Vendor};
 
 use crate::edits::{Bind, Edits, check_path, is_device};
-use crate::{Allocation, DeviceGrant, cdi, discovery, entries, name_of, reservations};
+use crate::{Allocation, DeviceGrant, cdi, discovery, entries, name_of, other_users, reservations};
 
 /// A device of the node, with the files and settings needed to use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,6 +120,10 @@ pub(crate) struct Catalog {
     pub definitions: Vec<Definition>,
     warnings: Vec<String>,
     allocation: Allocation,
+    /// Every name of every GPU.
+    known: Vec<Definition>,
+    /// The units on which other users compute.
+    busy: Vec<String>,
 }
 
 impl Catalog {
@@ -162,7 +167,18 @@ impl Catalog {
                 .obstacle(device, known)
                 .or(device.edits.obstacle.take());
         }
-        Self { allocation, ..self }
+        Self {
+            allocation,
+            known: known.to_vec(),
+            ..self
+        }
+    }
+
+    /// Makes the inventory show the GPUs on which other users compute as in use. That may take seconds, unless an
+    /// answer within `age_max` is at hand.
+    pub fn with_other_users(self, age_max: Duration) -> Self {
+        let busy = other_users::busy_units(&self.known, age_max);
+        Self { busy, ..self }
     }
 
     /// Creates the list of the node's devices from `definitions`. A device named `VENDOR/CLASS=all` stands
@@ -189,6 +205,8 @@ impl Catalog {
             definitions,
             warnings,
             allocation: Allocation::default(),
+            known: Vec::new(),
+            busy: Vec::new(),
         }
     }
 
@@ -225,7 +243,10 @@ impl Catalog {
                 gpu: device
                     .vendor()
                     .filter(|_| gpus.iter().any(|gpu| gpu.name == device.name)),
-                occupancy: reservations::occupancy(&units),
+                occupancy: match reservations::occupancy(&units) {
+                    Occupancy::Free if units.iter().any(|unit| self.busy.contains(unit)) => Occupancy::Shared,
+                    occupancy => occupancy,
+                },
                 units,
                 is_granted,
                 problem: is_granted.then(|| device.problem()).flatten(),

@@ -8,11 +8,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::catalog::Definition;
-use crate::edits::{Bind, Edits, may_open};
+use crate::edits::{Bind, Edits, check_path, may_open};
 use crate::linker_cache::{self, LinkerCache};
-use crate::{entries, link_name, name_of};
+use crate::{elf, entries, link_name, name_of, tools};
 
 const AMD_VENDOR_ID: &str = "0x1002";
+
+pub(crate) const NVIDIA_GPUS: &str = "/proc/driver/nvidia/gpus";
+
+const MINOR_FIELD: &str = "Device Minor:";
+
+/// The directories in which NixOS and Guix keep their packages.
+const STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 
 /// Directories that are searched for NVIDIA's libraries, after those in the dynamic linker's cache.
 const LIBRARY_DIRECTORIES: [&str; 5] = [
@@ -48,7 +55,7 @@ pub(crate) fn gpus() -> Vec<Definition> {
         }
         // amdgpu creates a platform device without a vendor for every partition that a GPU could have.
         let vendor = match link_name(&device).starts_with("amdgpu_xcp") {
-            true if is_in_kfd_topology(name_of(&node)) => AMD_VENDOR_ID.to_owned(),
+            true if kfd_nodes().any(|(_, name)| name == name_of(&node)) => AMD_VENDOR_ID.to_owned(),
             true => continue,
             false => text_of(device.join("vendor")),
         };
@@ -91,18 +98,20 @@ pub(crate) fn gpus() -> Vec<Definition> {
     found
 }
 
-/// Returns true if AMD's compute driver (KFD) lists a GPU or GPU partition for `render_node`. This is a
-/// device name such as `renderD129`.
-fn is_in_kfd_topology(render_node: &str) -> bool {
-    let property = render_node.replace("renderD", "drm_render_minor ");
-    entries("/sys/class/kfd/kfd/topology/nodes").iter().any(|node| {
-        text_of(node.join("properties"))
-            .lines()
-            .any(|line| line == property)
-    })
+/// Returns the directory of each GPU or partition that AMD's compute driver (KFD) lists, and a name such as `renderD129`.
+pub(crate) fn kfd_nodes() -> impl Iterator<Item = (PathBuf, String)> {
+    entries("/sys/class/kfd/kfd/topology/nodes")
+        .into_iter()
+        .filter_map(|node| {
+            let properties = text_of(node.join("properties"));
+            let minor = properties
+                .lines()
+                .find_map(|line| line.strip_prefix("drm_render_minor "))?;
+            Some((node, format!("renderD{minor}")))
+        })
 }
 
-fn text_of(path: impl AsRef<Path>) -> String {
+pub(crate) fn text_of(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
@@ -117,23 +126,49 @@ fn drm_files(device: &Path) -> Edits {
     }
 }
 
+fn field_of<'a>(information: &'a str, name: &str) -> Option<&'a str> {
+    information
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .map(str::trim)
+}
+
+/// Has NVIDIA's setuid helper make the missing device files, as its libraries do. Without a display, none exist until then.
+pub(crate) fn make_nvidia_files() {
+    let texts = entries(NVIDIA_GPUS)
+        .into_iter()
+        .map(|gpu| text_of(gpu.join("information")));
+    let minors = Vec::from_iter(texts.filter_map(|text| field_of(&text, MINOR_FIELD)?.parse::<u8>().ok()));
+    if minors.is_empty() {
+        return;
+    }
+
+    let gpus = minors
+        .iter()
+        .map(|minor| (format!("nvidia{minor}"), format!("-c {minor}")));
+    let controls = [("nvidiactl", "-c 255"), ("nvidia-uvm", "-u -c 0")];
+    let files = gpus.chain(controls.map(|(name, options)| (name.to_owned(), options.to_owned())));
+    for (_, options) in files.filter(|(name, _)| !Path::new("/dev").join(name).exists()) {
+        let arguments = Vec::from_iter(options.split(' ').map(String::from));
+        if let Some(Err(error)) = tools::find("nvidia-modprobe").map(|helper| tools::run(&helper, &arguments))
+        {
+            return tracing::warn!("nvidia-modprobe {options}: {error}");
+        }
+    }
+}
+
 /// Lists the node's NVIDIA GPUs. Each GPU is listed under its index, and again under its UUID if that is
 /// known. The indices follow the order of the PCI addresses.
 fn nvidia() -> Vec<Definition> {
-    let directories = entries("/proc/driver/nvidia/gpus");
+    let directories = entries(NVIDIA_GPUS);
     if directories.is_empty() {
         return Vec::new();
     }
     let (common, mut found) = (nvidia_driver(), Vec::new());
     for (index, directory) in directories.iter().enumerate() {
         let information = text_of(directory.join("information"));
-        let field = |name: &str| {
-            information
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-                .map(str::trim)
-        };
-        let Some(minor) = field("Device Minor:") else {
+        let field = |name| field_of(&information, name);
+        let Some(minor) = field(MINOR_FIELD) else {
             continue;
         };
         let mut own = drm_files(&Path::new("/sys/bus/pci/devices").join(name_of(directory)));
@@ -180,20 +215,18 @@ fn nvidia_driver() -> Edits {
         banner.split_whitespace().find(is_version).unwrap_or_default()
     );
     let libraries = nvidia_libraries(&suffix);
-    match libraries
+    if !libraries
         .iter()
-        .find(|library| name_of(library).starts_with("libcuda.so"))
+        .any(|library| name_of(library).starts_with("libcuda.so"))
     {
-        // Programs that compile kernels at run time link with `-lcuda`.
-        Some(cuda) => edits
-            .links
-            .push((cuda.with_file_name("libcuda.so"), "libcuda.so.1".into())),
-        None => {
-            edits.obstacle = Some(format!(
-                "libcuda{suffix} is missing; install the libraries of the loaded driver, or reboot the node after an upgrade"
-            ));
-        }
+        edits.obstacle = Some(format!(
+            "libcuda{suffix} is missing; install the libraries of the loaded driver, or reboot the node after an upgrade"
+        ));
     }
+    edits
+        .links
+        .extend(libraries.iter().filter_map(|library| link_to(library, &suffix)));
+
     let registrations = LOADER_DIRECTORIES
         .into_iter()
         .flat_map(entries)
@@ -205,19 +238,41 @@ fn nvidia_driver() -> Edits {
         .mounts
         .extend(libraries.into_iter().chain(data).map(Bind::in_place));
 
-    let search = std::env::var_os("PATH").unwrap_or_default();
     for tool in ["nvidia-smi", "nvidia-debugdump"] {
-        let target = Path::new("/usr/bin").join(tool);
-        let candidates = std::env::split_paths(&search).map(|directory| directory.join(tool));
-        let source = [target.clone()]
-            .into_iter()
-            .chain(candidates)
-            .find(|file| file.is_absolute() && file.is_file());
-        edits
-            .mounts
-            .extend(source.map(|source| Bind::new(source, target)));
+        if let Some(source) = tools::find(tool) {
+            let packages = elf::loader_paths(&source)
+                .into_iter()
+                .filter_map(|path| package_of(&path));
+            let mut mounts = Vec::from_iter(packages.filter(|it| it.is_dir()).map(Bind::in_place));
+            mounts.push(Bind::new(source, Path::new("/usr/bin").join(tool)));
+            edits.merge(&Edits {
+                mounts,
+                ..Edits::default()
+            });
+        }
     }
     edits
+}
+
+/// Returns the link other than its soname by which programs find a library whose name ends in `suffix`. They link with `-lcuda` to
+/// compile kernels at run time, and pass names such as `libnvidia-ml.so` to `dlopen`.
+fn link_to(library: &Path, suffix: &str) -> Option<(PathBuf, PathBuf)> {
+    let name = match name_of(library).strip_suffix(suffix)? {
+        "libGLX_nvidia" => "libGLX_indirect.so.0".to_owned(),
+        stem => format!("{stem}.so"),
+    };
+    Some((library.with_file_name(name), name_of(library).into()))
+}
+
+/// Returns the package in a [store](STORES) that has `path`. Its programs need their own interpreter and libraries, which home lacks.
+pub(crate) fn package_of(path: &Path) -> Option<PathBuf> {
+    let is_package = |above: &&Path| {
+        STORES
+            .iter()
+            .any(|store| above.parent() == Some(Path::new(store)))
+    };
+    let package = path.ancestors().find(is_package);
+    package.filter(|it| check_path(it).is_ok()).map(Path::to_owned)
 }
 
 /// Finds the NVIDIA driver's shared libraries on the node. Most of their file names end in `suffix`, which

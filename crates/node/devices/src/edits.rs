@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::Access;
 
+use crate::discovery::NVIDIA_GPUS;
 use crate::{describe, name_of};
 
 /// Device files that belong to a GPU driver rather than to one GPU. All its GPUs need them, so no job can
@@ -131,9 +132,14 @@ impl Edits {
             return Err(obstacle.clone());
         }
         let inspect = |path: &Path| {
-            let remedy = match name_of(path).starts_with("nvidia-uvm") {
-                true => "run `nvidia-modprobe -u -c 0` on the node",
-                false => remedy,
+            let is_on_demand =
+                path.parent() == Some(Path::new("/dev")) && name_of(path).starts_with("nvidia");
+            let remedy = match name_of(path) {
+                name if name.starts_with("nvidia-uvm") => "run `nvidia-modprobe -u -c 0` on the node",
+                _ if is_on_demand && Path::new(NVIDIA_GPUS).exists() => {
+                    "the driver is loaded, but has not made this file: install nvidia-modprobe on the node, or run `nvidia-smi` there as root"
+                }
+                _ => remedy,
             };
             fs::metadata(path).map_err(|error| format!("{}: {}; {remedy}", path.display(), describe(&error)))
         };

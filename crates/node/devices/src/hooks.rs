@@ -28,8 +28,15 @@ pub(crate) fn interpret(arguments: &[String], edits: &mut Edits) -> Result<bool,
                 .library_directories
                 .extend(folders.into_iter().map(std::path::PathBuf::from));
         }
-        // The first two describe what every sandbox gets. The third prefers a driver in the container's image.
-        Some("chmod" | "disable-device-node-modification" | "enable-cuda-compat") => {}
+        // These describe what every sandbox with an NVIDIA GPU gets.
+        Some(
+            "chmod"
+            | "disable-device-node-modification"
+            | "enable-cuda-compat"
+            | "update-application-profile",
+        ) => {}
+        // This acts only on the variables with which an orchestrator limits a container's cgroup.
+        Some("apply-cuda-memory-limits") => {}
         _ => return Ok(false),
     }
     Ok(true)

@@ -17,16 +17,18 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use afield_fuse_device::grafts::{Graft, GraftKind};
-use afield_guests::sys::inodes::{FuseInode, fuse_inode_of};
+use afield_guests::sys::inodes::fuse_inode_of;
 use afield_guests::sys::namespaces::{mount, unshare};
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
-use crate::Loan;
 use crate::edits::{Bind, required_access};
+use crate::libraries::Library;
 use crate::linker_cache::{self, LinkerCache};
+use crate::loan::Devices;
 use crate::sys::{restrict_tree, set_attributes};
+use crate::{Loan, compatibility};
 
 /// Maximum number of bytes read from home's linker cache.
 const CACHE_BYTES_MAX: u64 = 16 << 20;
@@ -116,7 +118,8 @@ impl<'a> Sources<'a> {
     /// Creates a detached bind mount for each device and driver file in `loan`. The caller must have its own
     /// mount namespace, in which the node's files are still visible.
     pub fn open(loan: &'a Loan) -> Result<Self, InstallError> {
-        let mut binds: Vec<&Bind> = loan.edits.device_files.iter().chain(&loan.edits.mounts).collect();
+        let edits = &loan.devices.edits;
+        let mut binds: Vec<&Bind> = edits.device_files.iter().chain(&edits.mounts).collect();
         binds.sort();
         binds.dedup_by(|later, first| later.target == first.target);
         let mut trees = Vec::new();
@@ -142,7 +145,6 @@ impl<'a> Sources<'a> {
     }
 
     /// Mounts the node's device and driver files in the sandbox, which must be the caller's root directory.
-    /// The returned descriptors must stay open as long as the sandbox exists.
     ///
     /// `scratch` is a node-local directory for generated files. `register` asks the FUSE server to add a
     /// directory entry, such as a mount point.
@@ -150,14 +152,18 @@ impl<'a> Sources<'a> {
         self,
         scratch: &Path,
         register: &mut dyn FnMut(Graft) -> io::Result<()>,
-    ) -> Result<Vec<OwnedFd>, InstallError> {
-        let Loan {
+    ) -> Result<Parents, InstallError> {
+        let Devices {
             edits,
             libraries,
             overrides,
+            upgradable,
             ..
-        } = self.loan;
-        let mut tree = Tree::new(register);
+        } = &*self.loan.devices;
+        let mut tree = Tree {
+            is_layer: self.loan.is_detached,
+            ..Tree::new(register)
+        };
         let (mut links, mut files) = (edits.links.clone(), overrides.files.clone());
         if !libraries.is_empty() {
             let mut cache = match read_cache().filter(|bytes| !bytes.is_empty()) {
@@ -167,7 +173,9 @@ impl<'a> Sources<'a> {
                     .map_err(at(Path::new(linker_cache::PATH)))?,
                 None => LinkerCache::default(),
             };
-            for library in libraries {
+            let newer = upgradable.as_ref().map_or_default(compatibility::replacements);
+            let is_replaced = |library: &&Library| newer.iter().any(|it| it.name == library.name);
+            for library in libraries.iter().filter(|library| !is_replaced(library)) {
                 // `LD_LIBRARY_PATH` or a run path could still lead to home's version of the library.
                 let others = cache
                     .paths_of(&library.name)
@@ -176,6 +184,7 @@ impl<'a> Sources<'a> {
                 links.extend(others.take(4).map(|path| (path, library.path.clone())));
                 cache.insert(library);
             }
+            newer.iter().for_each(|library| cache.insert(library));
             files.push((linker_cache::PATH.into(), cache.encode()));
         }
         for path in overrides
@@ -186,7 +195,14 @@ impl<'a> Sources<'a> {
             tree.add(path, GraftKind::Placeholder(libc::S_IFDIR))
                 .map_err(at(path))?;
         }
-        for (path, source) in &self.trees {
+        // Volumes that others may replace come last, so that the drivers' entries can stay.
+        let late = if self.loan.is_replaceable() {
+            self.loan.directories.len()
+        } else {
+            0
+        };
+        let (trees, volumes) = self.trees.split_at(self.trees.len() - late);
+        for (path, source) in trees {
             tree.attach(path, source).map_err(at(path))?;
         }
         for (index, (path, contents)) in files.iter().enumerate() {
@@ -207,8 +223,19 @@ impl<'a> Sources<'a> {
                 .map_err(io::Error::from)
                 .map_err(at(target))?;
         }
-        Ok(tree.into_descriptors())
+        Ok(Parents {
+            _lasting: tree.into_descriptors(),
+            of_volumes: install_volumes(volumes, register)?,
+        })
     }
+}
+
+/// The directories in which a loan is mounted. They must stay open for as long as their mounts are needed.
+#[derive(Debug, Default)]
+pub struct Parents {
+    _lasting: Vec<OwnedFd>,
+    /// Those of the volumes that others may replace.
+    pub of_volumes: Vec<OwnedFd>,
 }
 
 /// Returns a detached mount of a volume's files. The caller must have its own mount namespace, with the node's files.
@@ -220,11 +247,12 @@ pub fn detach_volume(path: &Path) -> io::Result<OwnedFd> {
 
 /// Like [`Sources::install`], for detached mounts and their paths in the sandbox.
 pub fn install_volumes(
-    volumes: &[(PathBuf, OwnedFd)],
+    volumes: &[(impl AsRef<Path>, OwnedFd)],
     register: &mut dyn FnMut(Graft) -> io::Result<()>,
 ) -> Result<Vec<OwnedFd>, InstallError> {
     let mut tree = Tree::new(register);
     for (path, source) in volumes {
+        let path = path.as_ref();
         tree.attach(path, source).map_err(at(path))?;
     }
     Ok(tree.into_descriptors())
@@ -252,6 +280,8 @@ struct Tree<'a> {
     /// The paths added to the sandbox so far, with symbolic links in their parent directories resolved. Used
     /// to skip duplicates.
     taken: HashSet<PathBuf>,
+    /// Whether `register` creates each entry by its path, as in a detached job.
+    is_layer: bool,
 }
 
 impl<'a> Tree<'a> {
@@ -260,6 +290,7 @@ impl<'a> Tree<'a> {
             register,
             directories: HashMap::new(),
             taken: HashSet::new(),
+            is_layer: false,
         }
     }
 
@@ -305,8 +336,8 @@ impl<'a> Tree<'a> {
             ResolveFlags::CACHED,
         )
         .is_ok();
-        if let Some(FuseInode { inode: parent, .. }) = fuse_inode_of(directory.as_fd()).filter(|_| !is_cached)
-        {
+        let served = fuse_inode_of(directory.as_fd()).filter(|_| !is_cached);
+        if let Some(parent) = served.map(|it| it.inode).or(self.is_layer.then_some(0)) {
             (self.register)(Graft {
                 parent,
                 name: name.as_bytes().to_vec(),

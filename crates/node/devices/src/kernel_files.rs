@@ -23,6 +23,22 @@ const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
 /// below this, so that a job sees only its assigned GPUs.
 const NVIDIA_GPUS_MAX: u32 = 32;
 
+/// The driver's settings that limit EGL and Vulkan to some GPUs, under the name that NVIDIA's container toolkit uses.
+const NVIDIA_PROFILE: &str = "/etc/nvidia/nvidia-application-profiles-rc.d/10-container.conf";
+
+/// The kinds of NVIDIA's Vulkan manifests, each as its directory and the names that distributions give it.
+const VULKAN_MANIFESTS: [(&str, &[&str]); 2] = [
+    (
+        "vulkan/icd.d",
+        &[
+            "nvidia_icd.json",
+            "nvidia_icd.x86_64.json",
+            "nvidia_icd.aarch64.json",
+        ],
+    ),
+    ("vulkan/implicit_layer.d", &["nvidia_layers.json"]),
+];
+
 /// The parts of home's `/dev`, `/sys` and `/proc` to hide or replace in a sandbox. GPU libraries must find
 /// the node's devices there, not home's.
 #[derive(Debug, Default)]
@@ -77,6 +93,7 @@ pub(crate) fn collect(edits: &mut Edits) -> Overrides {
         .any(|file| name_of(&file.target).starts_with("nvidia"))
     {
         collector.nvidia();
+        collector.graphics(edits);
     }
     edits.merge(&collector.edits);
     collector.overrides
@@ -161,6 +178,38 @@ impl Collector {
             self.edits
                 .links
                 .push((Path::new("/sys").join(name), Path::new(NODE_SYSFS).join(name)));
+        }
+    }
+
+    /// Makes EGL and Vulkan list each of the lent NVIDIA GPUs once, and no others.
+    fn graphics(&mut self, edits: &Edits) {
+        let minor = |file: &Bind| name_of(&file.target).strip_prefix("nvidia")?.parse::<u32>().ok();
+        let bits = edits
+            .device_files
+            .iter()
+            .filter_map(|file| 1u64.checked_shl(minor(file)?));
+        if let Some(mask) = bits.reduce(|mask, bit| mask | bit) {
+            // The driver's dialect of JSON has hexadecimal numbers.
+            let profile =
+                format!(r#"{{"name": "afield", "settings": ["EGLVisibleDGPUDevices", {mask:#x}]}}"#);
+            let text =
+                format!(r#"{{"profiles": [{profile}], "rules": [{{"pattern": [], "profile": "afield"}}]}}"#);
+            self.overrides
+                .files
+                .push((NVIDIA_PROFILE.into(), text.into_bytes()));
+        }
+
+        // Vulkan's loader would load the driver once for the node's manifest, and again for home's.
+        for (directory, names) in VULKAN_MANIFESTS {
+            let places = ["/etc", "/usr/share"].map(|prefix| Path::new(prefix).join(directory));
+            let paths = places
+                .iter()
+                .flat_map(|place| names.iter().map(|name| place.join(name)));
+            let (lent, others): (Vec<_>, Vec<_>) =
+                paths.partition(|path| edits.mounts.iter().any(|mount| mount.target == *path));
+            if !lent.is_empty() {
+                self.overrides.hidden.extend(others);
+            }
         }
     }
 

@@ -10,9 +10,10 @@
 //! | `cdi`, `hooks` | reads Container Device Interface (CDI) specs |
 //! | `discovery` | describes the GPUs that have no spec |
 //! | `catalog`, `grant`, `allocation` | combines both, and decides what a home may use |
-//! | `reservations` | tracks which devices the daemon's sessions use |
+//! | `reservations`, `other_users` | tracks which devices the daemon's sessions use, and which GPUs others do |
+//! | `tools`, `elf` | runs the driver's programs, and reads its files |
 //! | `loan` | reserves one job's devices, and collects what they need |
-//! | `kernel_files`, `libraries`, `linker_cache` | the drivers' parts of `/proc` and `/sys`, and their libraries |
+//! | `kernel_files`, `libraries`, `compatibility`, `linker_cache` | the drivers' parts of `/proc` and `/sys`, and their libraries |
 //! | `directories`, `volumes`, `shifted_ids` | `--node-dir` and `--node-volume`, and their owners on a node that runs as root |
 //! | `install` | adds all this to the sandbox |
 //!
@@ -27,9 +28,11 @@
 mod allocation;
 mod catalog;
 mod cdi;
+mod compatibility;
 mod directories;
 mod discovery;
 mod edits;
+mod elf;
 mod grant;
 mod hooks;
 mod install;
@@ -39,11 +42,13 @@ mod libraries;
 mod linker_cache;
 mod loan;
 mod marks;
+mod other_users;
 mod reservations;
 mod shifted_ids;
 mod sys;
 #[cfg(test)]
 mod tests;
+mod tools;
 mod volumes;
 
 use std::path::{Path, PathBuf};
@@ -51,7 +56,7 @@ use std::path::{Path, PathBuf};
 pub use allocation::Allocation;
 pub use directories::DirectoryGrant;
 pub use grant::DeviceGrant;
-pub use install::{InstallError, Sources, detach_volume, install_volumes};
+pub use install::{InstallError, Parents, Sources, detach_volume, install_volumes};
 pub use lent_volume::LentVolume;
 pub use loan::{Lender, Loan};
 pub use marks::Marks;

@@ -7,20 +7,27 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_link::devices::{DeviceRequest, GPU_VARIABLES, Inventory, NAMES_MAX};
+use afield_link::devices::{
+    CUDA_VARIABLE, Device, DeviceRequest, GPU_VARIABLES, Gpus, Inventory, NAMES_MAX, Vendor,
+};
 use afield_link::resources::{DIRECTORIES_MAX, NodeDirectory};
 use afield_link::wire::{Hello, SessionRefusal, Spawn};
 use afield_linux::UserIds;
 use rustix::process::Gid;
 
 use crate::catalog::Catalog;
+use crate::compatibility::DriverVersion;
 use crate::directories::Directory;
 use crate::edits::Edits;
 use crate::kernel_files::{self, Overrides};
 use crate::libraries::{self, Library};
-use crate::{Allocation, DeviceGrant, DirectoryGrant, Volumes, install, name_of, reservations, volumes};
+use crate::{
+    Allocation, DeviceGrant, DirectoryGrant, Volumes, discovery, install, name_of, other_users, reservations,
+    volumes,
+};
 
 /// Maximum time to wait for a requested device to be released. Devices stay reserved for a moment after the
 /// job that used them has ended.
@@ -41,55 +48,96 @@ pub struct Lender {
     pub volumes: Volumes,
 }
 
-/// The node's devices (such as GPUs) reserved for the guests in one sandbox, and the driver files needed to
-/// use them. The default has no devices.
+/// The node's devices and directories for the guests in one sandbox. The default has none.
 #[derive(Debug, Default)]
 pub struct Loan {
-    pub(crate) edits: Edits,
-    pub(crate) libraries: Vec<Library>,
-    pub(crate) overrides: Overrides,
+    /// They stay when other volumes take the place of these.
+    pub(crate) devices: Arc<Devices>,
     /// Copies of the guests' device files with mode 0666, as detached mounts keyed by path in the sandbox.
     ///
     /// Used only if the node daemon runs as root. Its guests then run under other user IDs, which have no
     /// access to the original files.
     pub(crate) copies: HashMap<PathBuf, OwnedFd>,
+    has_groups: bool,
+    pub(crate) directories: Vec<Directory>,
+    /// Home's user and group.
+    user: Option<UserIds>,
+    /// Whether the sandbox's root is a layer that can hold mount points, and not the FUSE server's.
+    pub(crate) is_detached: bool,
+}
+
+/// The devices of a loan, and the driver files needed to use them.
+#[derive(Debug, Default)]
+pub(crate) struct Devices {
+    pub edits: Edits,
+    pub libraries: Vec<Library>,
+    pub overrides: Overrides,
+    /// The version of NVIDIA's driver, if home's newer libraries may take the place of its own.
+    pub upgradable: Option<DriverVersion>,
     /// The paths of the drivers' executables in the sandbox.
     tools: Vec<PathBuf>,
-    has_groups: bool,
-    /// Whether to drop the job's selection of GPUs, which refers to home's.
+    /// Whether to drop the job's selection of GPUs, whose indices would count among other GPUs.
     replaces_gpus: bool,
     request: DeviceRequest,
     /// The names of the chosen devices, and the hardware behind them.
     names: Vec<String>,
     units: Vec<String>,
+    /// Tells each job why it lacks some of its project's GPUs.
+    shortfall: Option<String>,
     /// The device and inode number of each mounted file, which an upgrade of the driver changes.
     identities: Vec<Option<(u64, u64)>>,
-    pub(crate) directories: Vec<Directory>,
-    /// Home's user and group.
-    user: Option<UserIds>,
 }
 
 impl Lender {
     /// Lists the node's devices for the home. Each absolute path in `names` is listed as a device too.
     pub fn inventory(&self, names: &[String]) -> Inventory {
-        self.catalog(names).inventory(&self.grant, &self.home)
+        self.catalog(names)
+            .with_other_users(other_users::ANSWER_LIFETIME)
+            .inventory(&self.grant, &self.home)
     }
 
     fn catalog(&self, names: &[String]) -> Catalog {
+        if self.grant != DeviceGrant::default() {
+            discovery::make_nvidia_files();
+        }
         Catalog::load(names, self.allocation.clone().unwrap_or_default())
     }
 
     /// Reserves what a session asks for, until the loan is released or the calling process exits. The process must have
     /// a single thread. If it runs as root, it also takes on the supplementary groups needed to open the devices.
     pub fn lend(&self, hello: &Hello) -> Result<Loan, SessionRefusal> {
-        self.lend_to(
-            UserIds {
-                uid: hello.uid,
-                gid: hello.gid,
-            },
-            &hello.devices,
-            &hello.resources.directories,
-        )
+        let user = UserIds {
+            uid: hello.uid,
+            gid: hello.gid,
+        };
+        let devices = Arc::new(self.lend_devices(&hello.devices, &[])?);
+        let mut loan = self.lend_to(user, devices, &hello.resources.directories)?;
+        if rustix::process::geteuid().is_root() && !hello.devices.is_empty() {
+            loan.share_devices();
+        }
+        Ok(loan)
+    }
+
+    /// Returns the loan of a detached job, which has the account's own rights, and the node's `/proc` and `/sys`.
+    pub fn lend_detached(
+        &self,
+        devices: &DeviceRequest,
+        directories: &[NodeDirectory],
+    ) -> Result<Loan, SessionRefusal> {
+        let mut devices = self.lend_devices(devices, &[])?;
+        let is_missing = |path: &Path| !path.starts_with("/proc") && !path.starts_with("/sys");
+        devices.edits.mounts.retain(|it| is_missing(&it.target));
+        devices.edits.links.retain(|(path, _)| is_missing(path));
+        devices.overrides.files.retain(|(path, _)| is_missing(path));
+        devices.overrides.directories.retain(|path| is_missing(path));
+        devices.overrides.hidden.clear();
+
+        Ok(Loan {
+            devices: Arc::new(devices),
+            directories: self.open_directories(directories)?,
+            is_detached: true,
+            ..Loan::default()
+        })
     }
 
     /// Reserves volumes for the session that has the `former` loan. Unlike [`lend`](Self::lend), any thread may call this.
@@ -99,36 +147,51 @@ impl Lender {
             let why = "only volumes can take the place of volumes";
             return Err(SessionRefusal::Other(why.to_owned()));
         };
-        self.lend_to(user, &DeviceRequest::default(), volumes)
+        if !self.renew_devices(&former.devices) {
+            return Err(SessionRefusal::Other(
+                "the GPUs or their driver have changed".to_owned(),
+            ));
+        }
+        Ok(Loan {
+            has_groups: former.has_groups,
+            ..self.lend_to(user, Arc::clone(&former.devices), volumes)?
+        })
     }
 
     fn lend_to(
         &self,
         user: UserIds,
-        devices: &DeviceRequest,
+        devices: Arc<Devices>,
         requests: &[NodeDirectory],
     ) -> Result<Loan, SessionRefusal> {
-        if requests.len() > DIRECTORIES_MAX {
-            let why = format!("a job can have at most {DIRECTORIES_MAX} of the node's directories");
-            return Err(SessionRefusal::Other(why));
-        }
-
-        let mut loan = self.lend_devices(devices, &[])?;
-        loan.user = Some(user);
-        for request in requests {
-            let directory = Directory::open(request, self);
-            loan.directories
-                .push(directory.map_err(|error| SessionRefusal::Other(format!("{request}: {error}")))?);
-        }
-
+        let mut loan = Loan {
+            devices,
+            directories: self.open_directories(requests)?,
+            user: Some(user),
+            ..Loan::default()
+        };
         if rustix::process::geteuid().is_root() {
             loan.share_with(user, self.directories.is_none());
         }
         Ok(loan)
     }
 
-    /// Reserves a loan again. Returns false if a new session would get something else, or nothing.
-    pub fn renew(&self, loan: &Loan) -> bool {
+    fn open_directories(&self, requests: &[NodeDirectory]) -> Result<Vec<Directory>, SessionRefusal> {
+        if requests.len() > DIRECTORIES_MAX {
+            let why = format!("a job can have at most {DIRECTORIES_MAX} of the node's directories");
+            return Err(SessionRefusal::Other(why));
+        }
+
+        let open = |request: &NodeDirectory| {
+            Directory::open(request, self)
+                .map_err(|error| SessionRefusal::Other(format!("{request}: {error}")))
+        };
+        requests.iter().map(open).collect()
+    }
+
+    /// Reserves a loan again. Returns false if a new session would get something else, or nothing. A project's jobs keep their
+    /// GPUs while the loan `is_held`, because they share a container.
+    pub fn renew(&self, loan: &Loan, is_held: bool) -> bool {
         let is_current = |old: &Directory| {
             Directory::open(&old.request, self).is_ok_and(|new| old.is_same(&new.file))
                 && old
@@ -136,88 +199,117 @@ impl Lender {
                     .iter()
                     .all(|lock| volumes::share(lock).is_ok_and(|is_shared| is_shared))
         };
-        if !loan.directories.iter().all(is_current) {
-            return false;
-        }
+        loan.directories.iter().all(is_current)
+            && (is_held && loan.devices.request.is_optional || self.renew_devices(&loan.devices))
+    }
 
-        self.lend_devices(&loan.request, &loan.names).is_ok_and(|new| {
-            let is_same =
-                (&new.units, &new.edits, &new.identities) == (&loan.units, &loan.edits, &loan.identities);
+    fn renew_devices(&self, old: &Devices) -> bool {
+        self.lend_devices(&old.request, &old.names).is_ok_and(|mut new| {
+            let is_same = (&new.units, &new.edits, &new.identities, &new.shortfall)
+                == (&old.units, &old.edits, &old.identities, &old.shortfall);
             if !is_same {
-                reservations::release(
-                    &new.units
-                        .into_iter()
-                        .filter(|it| !loan.units.contains(it))
-                        .collect::<Vec<_>>(),
-                );
+                new.units.retain(|unit| !old.units.contains(unit));
+                reservations::release(&new.units);
             }
             is_same
         })
     }
 
     /// `earlier` names the devices that the session has had before.
-    fn lend_devices(&self, request: &DeviceRequest, earlier: &[String]) -> Result<Loan, SessionRefusal> {
-        let mut loan = Loan {
+    fn lend_devices(&self, request: &DeviceRequest, earlier: &[String]) -> Result<Devices, SessionRefusal> {
+        let mut lent = Devices {
             request: request.clone(),
-            ..Loan::default()
+            ..Devices::default()
         };
         if request.is_empty() {
-            return Ok(loan);
+            return Ok(lent);
         }
         if request.names.len() > NAMES_MAX {
             let why = format!("a job can have at most {NAMES_MAX} devices");
             return Err(SessionRefusal::Other(why));
         }
-        let catalog = self.catalog(&request.names);
-        let names = self.claim(&catalog, request, earlier)?;
-        for device in catalog
-            .definitions
-            .iter()
-            .filter(|device| names.contains(&device.name))
+
+        let mut catalog = self.catalog(&request.names);
+        if let Some(Gpus::Count(count)) = request.gpus
+            && catalog
+                .inventory(&self.grant, &self.home)
+                .devices
+                .iter()
+                .filter(|it| it.gpu.is_some())
+                .count()
+                > count.into()
         {
-            loan.units.extend_from_slice(&device.units);
-            loan.edits.merge(&device.edits);
-            loan.replaces_gpus |= self.allocation.is_some() && device.vendor().is_some();
+            catalog = catalog.with_other_users(Duration::ZERO);
         }
-        let executables = loan.edits.mounts.iter().filter(|mount| {
+        let chosen;
+        (chosen, lent.shortfall) = match request.is_optional {
+            true => share(&self.inventory_after(&catalog, earlier), request),
+            false => (self.claim(&catalog, request, earlier)?, None),
+        };
+        lent.names = chosen.iter().map(|device| device.name.clone()).collect();
+
+        let definitions = Vec::from_iter(
+            catalog
+                .definitions
+                .iter()
+                .filter(|it| lent.names.contains(&it.name)),
+        );
+        for device in &definitions {
+            lent.units.extend_from_slice(&device.units);
+            lent.edits.merge(&device.edits);
+        }
+        let has_all = request.gpus == Some(Gpus::All) && request.selection.is_none();
+        lent.replaces_gpus = self.allocation.is_some()
+            && definitions.iter().any(|device| device.vendor().is_some())
+            && !(has_all || request.is_optional);
+        lent.edits
+            .environment
+            .extend(request.selection.as_ref().and_then(|_| renumbered(&chosen)));
+        lent.upgradable = DriverVersion::to_upgrade(&definitions);
+
+        let executables = lent.edits.mounts.iter().filter(|mount| {
             mount
                 .source
                 .metadata()
                 .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
         });
-        loan.tools = executables.map(|mount| mount.target.clone()).collect();
-        loan.libraries = libraries::collect(&mut loan.edits);
-        loan.overrides = kernel_files::collect(&mut loan.edits);
+        lent.tools = executables.map(|mount| mount.target.clone()).collect();
+        lent.libraries = libraries::collect(&mut lent.edits);
+        lent.overrides = kernel_files::collect(&mut lent.edits);
 
-        let binds = loan.edits.device_files.iter().chain(&loan.edits.mounts);
+        let binds = lent.edits.device_files.iter().chain(&lent.edits.mounts);
         let files = binds.map(|bind| bind.source.metadata().ok());
-        loan.identities = files
+        lent.identities = files
             .map(|file| file.map(|file| (file.dev(), file.ino())))
             .collect();
-        loan.names = names;
-        Ok(loan)
+        Ok(lent)
     }
 
-    /// Reserves the node's devices that a job requests, and returns their names. If one is still busy after
-    /// `RELEASE_TIME_MAX`, fails without reserving any. A renewal prefers its `earlier` devices.
+    /// Lists the devices so that a renewal prefers its `earlier` ones.
+    fn inventory_after(&self, catalog: &Catalog, earlier: &[String]) -> Inventory {
+        let mut inventory = catalog.inventory(&self.grant, &self.home);
+        inventory
+            .devices
+            .sort_by_key(|device| !earlier.contains(&device.name));
+        inventory
+    }
+
+    /// Reserves the node's devices that a job requests. If one is still busy after `RELEASE_TIME_MAX`, fails without reserving any.
     fn claim(
         &self,
         catalog: &Catalog,
         request: &DeviceRequest,
         earlier: &[String],
-    ) -> Result<Vec<String>, SessionRefusal> {
+    ) -> Result<Vec<Device>, SessionRefusal> {
         let deadline = Instant::now() + RELEASE_TIME_MAX;
         loop {
-            let mut inventory = catalog.inventory(&self.grant, &self.home);
-            inventory
-                .devices
-                .sort_by_key(|device| !earlier.contains(&device.name));
+            let inventory = self.inventory_after(catalog, earlier);
             let chosen = inventory.select(request).map_err(SessionRefusal::Other)?;
             let Some(busy) = chosen
                 .iter()
                 .find(|device| !reservations::claim(&device.units, request.is_exclusive))
             else {
-                return Ok(chosen.iter().map(|device| device.name.clone()).collect());
+                return Ok(chosen.into_iter().cloned().collect());
             };
             chosen
                 .iter()
@@ -230,13 +322,58 @@ impl Lender {
     }
 }
 
+/// Returns as many of a project's GPUs as there are, and a notice if that is too few.
+fn share(inventory: &Inventory, request: &DeviceRequest) -> (Vec<Device>, Option<String>) {
+    let all = DeviceRequest {
+        gpus: Some(Gpus::All),
+        ..DeviceRequest::default()
+    };
+    let (chosen, notice) = match inventory.select(request) {
+        Ok(chosen) => (chosen, None),
+        Err(why) => match inventory.select(&all) {
+            Ok(some) => (
+                some,
+                Some(format!(
+                    "this job gets fewer GPUs than afield.toml asks for: {why}"
+                )),
+            ),
+            Err(_) => (
+                Vec::new(),
+                Some(format!(
+                    "this job runs without the GPUs that afield.toml asks for: {why}"
+                )),
+            ),
+        },
+    };
+    (chosen.into_iter().cloned().collect(), notice)
+}
+
+/// Returns the assignment that keeps the order in which the user has selected GPUs. A job counts only those that it has.
+fn renumbered(chosen: &[Device]) -> Option<String> {
+    let gpus = || {
+        chosen
+            .iter()
+            .filter(|it| matches!(it.gpu, Some(Vendor::Nvidia | Vendor::Amd)))
+    };
+    let index = |gpu: &Device| {
+        gpus()
+            .filter(|other| other.position() < gpu.position())
+            .count()
+            .to_string()
+    };
+    let indices = Vec::from_iter(gpus().map(index));
+    (!indices.is_empty()).then(|| format!("{CUDA_VARIABLE}={}", indices.join(",")))
+}
+
 fn are_replaceable<'a>(mut requests: impl ExactSizeIterator<Item = &'a NodeDirectory>) -> bool {
     requests.len() > 0 && requests.all(NodeDirectory::is_replaceable)
 }
 
 impl Loan {
-    fn is_replaceable(&self) -> bool {
-        self.request.is_empty() && are_replaceable(self.directories.iter().map(|it| &it.request))
+    pub(crate) fn is_replaceable(&self) -> bool {
+        !self.is_detached
+            && !self.devices.request.is_required()
+            && are_replaceable(self.directories.iter().map(|it| &it.request))
     }
 
     /// Returns a mount of each directory, in order. `detach` makes one from the directory's path on the node.
@@ -248,7 +385,7 @@ impl Loan {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.edits == Edits::default() && self.directories.is_empty()
+        self.devices.edits == Edits::default() && self.directories.is_empty()
     }
 
     /// Returns each directory's path in the sandbox, and an `O_PATH` descriptor for it outside.
@@ -258,14 +395,14 @@ impl Loan {
 
     /// Frees the devices for other sessions, and lets the volumes be removed.
     pub fn release(&self) -> io::Result<()> {
-        reservations::release(&self.units);
+        reservations::release(&self.devices.units);
         self.directories
             .iter()
             .flat_map(|it| &it.lock)
             .try_for_each(|lock| lock.unlock())
     }
 
-    /// Gives the guests of a node that runs as root access to the loan. Root in a container may lack the privilege. The
+    /// Gives the guests of a node that runs as root access to the directories. Root in a container may lack the privilege. The
     /// files' own permissions then apply.
     fn share_with(&mut self, user: UserIds, has_account: bool) {
         for directory in &mut self.directories {
@@ -273,12 +410,19 @@ impl Loan {
                 tracing::info!("{} keeps its owners: {error}", directory.source.display());
             }
         }
+    }
 
-        if !self.request.is_empty() {
-            self.copies = install::copy_device_files(&self.edits.device_files).unwrap_or_default();
-            let groups: Vec<Gid> = self.edits.groups.iter().map(|id| Gid::from_raw(*id)).collect();
-            self.has_groups = !groups.is_empty() && rustix::thread::set_thread_groups(&groups).is_ok();
-        }
+    /// Does the same for the devices.
+    fn share_devices(&mut self) {
+        let edits = &self.devices.edits;
+        self.copies = install::copy_device_files(&edits.device_files).unwrap_or_default();
+        let groups: Vec<Gid> = edits.groups.iter().map(|id| Gid::from_raw(*id)).collect();
+        self.has_groups = !groups.is_empty() && rustix::thread::set_thread_groups(&groups).is_ok();
+    }
+
+    /// Returns the notice for a job that lacks some of its project's GPUs.
+    pub fn shortfall(&self) -> Option<&str> {
+        self.devices.shortfall.as_deref()
     }
 
     /// Returns true if the calling process has joined supplementary groups to open a job's devices, such as
@@ -291,27 +435,29 @@ impl Loan {
     /// name of a driver tool such as `nvidia-smi`, the node's copy is run. A `PATH` search at home cannot
     /// find that copy.
     pub fn apply(&self, spawn: &mut Spawn) {
-        if self.replaces_gpus {
-            let prefixes = GPU_VARIABLES.map(|(_, name)| format!("{name}=").into_bytes());
-            spawn
-                .environment
-                .retain(|variable| !prefixes.iter().any(|prefix| variable.starts_with(prefix)));
-        }
-
-        for assignment in &self.edits.environment {
-            let prefix = assignment.split_inclusive('=').next().unwrap_or_default();
-            spawn
-                .environment
-                .retain(|variable| !variable.starts_with(prefix.as_bytes()));
-            spawn.environment.push(assignment.clone().into_bytes());
-        }
-        let command = spawn.arguments.first().map(Vec::as_slice);
-        if let Some(tool) = self
-            .tools
-            .iter()
-            .find(|tool| Some(name_of(tool).as_bytes()) == command)
-        {
+        self.set_variables(&mut spawn.environment);
+        if let Some(tool) = spawn.arguments.first().and_then(|command| self.tool(command)) {
             spawn.program = tool.as_os_str().as_bytes().to_vec();
         }
+    }
+
+    /// The first step of [`apply`](Self::apply).
+    pub fn set_variables(&self, environment: &mut Vec<Vec<u8>>) {
+        if self.devices.replaces_gpus {
+            let prefixes = GPU_VARIABLES.map(|(_, name)| format!("{name}=").into_bytes());
+            environment.retain(|variable| !prefixes.iter().any(|prefix| variable.starts_with(prefix)));
+        }
+
+        for assignment in &self.devices.edits.environment {
+            let prefix = assignment.split_inclusive('=').next().unwrap_or_default();
+            environment.retain(|variable| !variable.starts_with(prefix.as_bytes()));
+            environment.push(assignment.clone().into_bytes());
+        }
+    }
+
+    /// Returns the path of the driver's tool that `command` names, if any.
+    pub fn tool(&self, command: &[u8]) -> Option<&PathBuf> {
+        let mut tools = self.devices.tools.iter();
+        tools.find(|tool| name_of(tool).as_bytes() == command)
     }
 }

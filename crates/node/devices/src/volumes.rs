@@ -87,6 +87,11 @@ impl Volumes {
         Self(directory.join(home.map_or("embedded".to_owned(), |key| key.to_hex())))
     }
 
+    /// Returns the volumes whose [path](Self::path) is `directory`.
+    pub fn at(directory: &Path) -> Self {
+        Self(directory.to_owned())
+    }
+
     pub fn path(&self) -> &Path {
         &self.0
     }

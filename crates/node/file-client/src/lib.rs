@@ -48,7 +48,7 @@ pub use client::{
     Awaited, CallKind, Caller, Client, Event, FormerView, HomeReply, LocalReply, Question, RequestContext,
     StatCall, Status, Treatment,
 };
-pub use inodes::holding::ACCESS_ACL;
+pub use inodes::holding::{ACCESS_ACL, DEFAULT_ACL};
 pub use inodes::listing::is_own_offset;
 pub use inodes::status::basic_status;
 pub use locks::{Locks, PROBE_OFFSET};

@@ -72,6 +72,8 @@ pub struct Forwarded {
     pub thread: Pid,
     pub opcode: Opcode,
     pub inode: u64,
+    /// Whether the caller has the same rights as the others whose answers are cached.
+    pub is_like_service: bool,
     /// Whether the caller is making the sandbox's mounts, and whether these are its first.
     pub is_mounter: bool,
     pub is_building: bool,

@@ -50,6 +50,12 @@ pub struct Graft {
     pub kind: GraftKind,
 }
 
+impl Graft {
+    fn is_on(&self, paths: &[&Path]) -> bool {
+        paths.iter().any(|path| path.starts_with(&self.path))
+    }
+}
+
 /// The type of a directory entry that the node overlays on home's file tree. Such entries provide the node's
 /// devices and drivers to guests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,13 +167,29 @@ impl Grafts {
         pinned.retain(|entry| (entry.0, &*entry.1) != (directory, name));
     }
 
-    /// Removes all grafts, and returns them. The caller must invalidate their entries before it adds others, which get
-    /// the same inode IDs.
-    pub fn take(&self) -> Vec<Graft> {
+    /// Returns whether the grafts on the `old` paths can give way to `new` ones. The others are a driver's, which keep their
+    /// inode IDs only if they come first, and their mounts only if no directory above them is invalidated.
+    pub fn can_replace(&self, old: &[&Path], new: &[&Path]) -> bool {
+        let table = self.table.lock();
+        let (kept, replaced) = table.grafts.split_at(table.first_on(old));
+        let is_apart = |graft: &Graft| {
+            let top = Path::new(&graft.path).iter().nth(1);
+            old.iter().chain(new).all(|path| path.iter().nth(1) != top)
+        };
+        kept.iter().all(|(graft, _)| is_apart(graft)) && replaced.iter().all(|(graft, _)| graft.is_on(old))
+    }
+
+    /// Removes the grafts on `paths`, which must be [replaceable](Self::can_replace), and returns them. The caller must invalidate
+    /// their entries before it adds others, which get the same inode IDs.
+    pub fn take(&self, paths: &[&Path]) -> Vec<Graft> {
         let mut table = self.table.lock();
-        table.names.clear();
+        let first = table.first_on(paths);
+        table.names.retain(|_, names| {
+            names.retain(|_, index| *index < first);
+            !names.is_empty()
+        });
         table.removed.clear();
-        table.grafts.drain(..).map(|(graft, _)| graft).collect()
+        table.grafts.drain(first..).map(|(graft, _)| graft).collect()
     }
 
     /// Returns how many components of an absolute path are grafts.
@@ -304,6 +326,14 @@ impl Grafts {
 }
 
 impl Table {
+    /// Returns the index of the first graft on one of `paths`, or the number of grafts.
+    fn first_on(&self, paths: &[&Path]) -> usize {
+        self.grafts
+            .iter()
+            .take_while(|(graft, _)| !graft.is_on(paths))
+            .count()
+    }
+
     /// Returns why a guest cannot rename or remove an entry.
     fn refusal(&self, directory: u64, name: &[u8]) -> Option<Errno> {
         match self

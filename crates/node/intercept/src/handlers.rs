@@ -176,7 +176,11 @@ fn by_handler(
             forwarder.forward(&call.replaced_by(nr::SYNC, [0; 6]), ReplyAction::Execute)?
         }
         Handler::Watch => {
-            tree.client().add_watch(arguments[2] as u32 & READING != 0);
+            if let Some(instance) = descriptors.home_handle(tid, arguments[0] as u32) {
+                let inode = paths::cached_inode(tree, tid, arguments[1]);
+                tree.client()
+                    .add_watch(instance, inode, arguments[2] as u32 & READING != 0);
+            }
             // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
             // session.
             let _ = fuse.drain_requests();

@@ -45,7 +45,6 @@ pub struct MemberCalls {
     pub supervisor: Arc<SupervisorState>,
     pub listener: Arc<Listener>,
     pub job: Arc<Job>,
-    pub home_ports: Vec<u16>,
     /// The job's `TMPDIR`, if init takes its locks at home too.
     pub temporary: Option<PathBuf>,
     pub refused_ports: Arc<RefusedPorts>,
@@ -322,7 +321,7 @@ impl MemberCalls {
         match address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes()) {
             Some(path) => call.number as u32 == nr::CONNECT && matches!(path, [1..=u8::MAX, ..]),
             None => routes::socket_address(&address).is_some_and(|address| {
-                let leads_home = addresses::leads_home(address, &self.home_ports);
+                let leads_home = addresses::leads_home(address, &self.job.home_ports.lock());
                 if !leads_home && call.number as u32 == nr::CONNECT {
                     self.refused_ports
                         .note(call.tid, call.arguments[0] as u32, address.port());

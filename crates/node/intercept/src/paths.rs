@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{Restart, nr};
 use afield_context::Context;
-use afield_file_client::ACCESS_ACL;
+use afield_file_client::{ACCESS_ACL, DEFAULT_ACL};
 use afield_fuse_device::HIDDEN_PROC;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::links::{MagicLink, file_link};
@@ -160,6 +160,15 @@ pub(super) fn change_directory(tracer: &Handle, call: &InterceptedCall) -> Verdi
     forward::continue_with_watch(tracer, call, Watch::Links)
 }
 
+/// Returns the inode at the path that `tid` has at `address`, if the caches know it and it has no symbolic link.
+pub(super) fn cached_inode(tree: &Tree, tid: Pid, address: u64) -> Option<u64> {
+    let path = memory::read_string(tid, address, libc::PATH_MAX as usize - 1).ok()?;
+    GuestPath::new(libc::AT_FDCWD, [&path[..], b"/."].concat())?.directory(tree, tid)
+}
+
+/// The size of an ACL that says no more than a mode.
+const PLAIN_ACL_BYTES: u64 = 28;
+
 /// Handles a guest's `getxattr`, `setxattr` or `removexattr`. The node's kernel does not pass some
 /// attributes to the FUSE server, so calls on those are forwarded to the deputy. A forwarded call names
 /// the file by path, even if the guest used a descriptor.
@@ -192,6 +201,9 @@ pub(super) fn attribute(
             _ => return Ok(EXECUTE),
         },
     };
+    if !by_descriptor && change_acl_by_path(descriptors, fuse, call, &path).is_some() {
+        return Ok(Verdict::Answer(Answer::Result(0)));
+    }
     forward_attribute(
         descriptors,
         forwarder,
@@ -201,16 +213,52 @@ pub(super) fn attribute(
     )
 }
 
+/// Executes `setxattr` or `removexattr` of an ACL, if the file has none before and after. cp does both for each directory.
+fn change_acl_by_path(
+    descriptors: &Descriptors,
+    fuse: &dyn FuseActions,
+    call: &InterceptedCall,
+    path: &[u8],
+) -> Option<()> {
+    let (tree, tid, [_, name, _, size, flags, _]) = (&descriptors.tree, call.tid, call.arguments);
+    let wanted = match call.number {
+        nr::SETXATTR if (size, flags as u32) == (PLAIN_ACL_BYTES, 0) => ACCESS_ACL,
+        nr::REMOVEXATTR => DEFAULT_ACL,
+        _ => return None,
+    };
+    // A final slash would make the call fail for a file.
+    if memory::read_string(tid, name, 255).ok()? != wanted || path.ends_with(b"/") {
+        return None;
+    }
+
+    // The cached entries also lead below the node's own mounts.
+    locate::locate_at_home(descriptors, tid, CWD, path, true)?;
+    let way = GuestPath::new(libc::AT_FDCWD, path.to_vec())?;
+    let directory = way.directory(tree, tid)?;
+    let inode = tree
+        .cached()
+        .kernel_cache()
+        .lasting_entry(directory, way.split().1)?;
+    match call.number {
+        nr::SETXATTR => set_plain_acl(fuse, call, inode),
+        _ => tree.client().is_idle_acl_removal(inode).then_some(()),
+    }
+}
+
+fn set_plain_acl(fuse: &dyn FuseActions, call: &InterceptedCall, inode: u64) -> Option<()> {
+    let mut acl = [0; PLAIN_ACL_BYTES as usize];
+    memory::read(call.tid, call.arguments[2], &mut acl).ok()?;
+    fuse.set_acl(call.pid, inode, &acl)
+}
+
 /// Answers `fgetxattr` or `fsetxattr` of a file's ACL, if the file has none before and after.
 fn acl_of_open_file(
     tree: &Tree,
     fuse: &dyn FuseActions,
     call: &InterceptedCall,
 ) -> Option<Result<(), Errno>> {
-    /// The size of an ACL that says no more than a mode.
-    const PLAIN_BYTES: u64 = 28;
-    let [descriptor, name, value, size, flags, _] = call.arguments;
-    let sets = (call.number, size, flags as u32) == (nr::FSETXATTR, PLAIN_BYTES, 0);
+    let [descriptor, name, _, size, flags, _] = call.arguments;
+    let sets = (call.number, size, flags as u32) == (nr::FSETXATTR, PLAIN_ACL_BYTES, 0);
     if !sets && call.number != nr::FGETXATTR || memory::read_string(call.tid, name, 255).ok()? != ACCESS_ACL {
         return None;
     }
@@ -219,9 +267,7 @@ fn acl_of_open_file(
     if !sets {
         return tree.client().absent_xattr_errno(inode, ACCESS_ACL).map(Err);
     }
-    let mut acl = [0; PLAIN_BYTES as usize];
-    memory::read(call.tid, value, &mut acl).ok()?;
-    fuse.set_acl(call.pid, inode, &acl).map(Ok)
+    set_plain_acl(fuse, call, inode).map(Ok)
 }
 
 /// Forwards a call on an extended attribute, unless the FUSE server can serve it. `number` and `arguments`

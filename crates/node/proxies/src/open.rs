@@ -129,6 +129,10 @@ fn release_handle(proxies: &Proxies, handle: u64) {
     {
         debug!("closing object {handle}: {errno}");
     }
+    let has_watches = proxies.tree.cached().has_watches(handle);
+    if has_watches {
+        proxies.tree.client().end_watches(handle);
+    }
     handles.mapped.end(HANDLE | handle);
     proxies.tree.end_mappings(HANDLE | handle);
     for pid in handles.mapped.keepers(handle) {

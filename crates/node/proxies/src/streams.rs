@@ -175,6 +175,9 @@ impl Streams {
     /// Returns whether a guest has closed the other end of a TCP connection since home was last asked about this one.
     fn may_have_ended(&self, flow: &Flow) -> bool {
         let state = flow.state.lock();
+        if state.misses_close() {
+            return true;
+        }
         let (peer, asked_at) = (state.peer(), state.asked_at);
         drop(state);
         peer.is_some_and(|peer| {
@@ -207,6 +210,7 @@ impl Streams {
         let sent = send();
         *closed_at = self.closes.fetch_add(1, Ordering::SeqCst) + 1;
         if let Some(peer) = self.flow(reader) {
+            peer.state.lock().note_peer_closed();
             retry_later(proxies, reader, &peer);
         }
         sent

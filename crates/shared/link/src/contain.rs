@@ -120,6 +120,15 @@ impl SessionMarks {
     pub const END: u64 = 1 << 62;
 }
 
+/// The command to which a shell has given its terminal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Foreground {
+    /// Its process group, in the container.
+    pub group: Pid,
+    /// The arguments of the group's leader, joined by spaces.
+    pub command: String,
+}
+
 /// The processes of a contained job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobMembers {

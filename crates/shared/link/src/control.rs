@@ -12,13 +12,14 @@ use afield_rpc::stages::ServerTimings;
 use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
-use crate::contain::JobMembers;
+use crate::contain::{Foreground, JobMembers};
 use crate::copies::{CopyReply, CopyRequest, Listing, Selection};
 use crate::devices::Inventory;
+use crate::downloads::{Offer, Prefix, Progress};
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, PrecopyStart, Refusal, SwapStep};
 use crate::outage::{CachedOpens, WaitingCall};
-use crate::ports::PortReport;
+use crate::ports::{PortReport, Ports};
 use crate::resources::{Claims, NodeDirectory, StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
@@ -30,7 +31,7 @@ use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage}
 pub const USED_DIRECTORIES_MAX: usize = 4096;
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 22)]
+#[interface(name = "afield.node", version = 23)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -62,6 +63,9 @@ pub trait Node {
     /// the guest.
     #[maybe]
     fn priority(&self, pid: Pid, nice: i8);
+    /// Replaces the ports of the shell `pid`, other than those of `--publish`.
+    #[maybe]
+    fn set_ports(&self, pid: Pid, ports: Ports);
     /// Tells the node that a descriptor polled by guest `pid` is ready at home. `handle` identifies the
     /// descriptor, and `events` holds the `POLL*` bits.
     ///
@@ -297,10 +301,16 @@ pub trait Node {
     /// [`Shortcut::ALL`](crate::shortcuts::Shortcut::ALL).
     #[at_least_once(timeout = "5s")]
     fn shortcut_hits(&self) -> Vec<u64>;
+    /// Starts the session's next [download](crate::downloads).
+    #[maybe]
+    fn download(&self, offer: Offer);
+    /// Names chunks that download `id` may store. It stores none before the last call.
+    #[maybe]
+    fn name_chunks(&self, id: u32, chunks: Vec<Prefix>, is_last: bool);
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 18)]
+#[interface(name = "afield.home", version = 19)]
 pub trait Home {
     /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
     /// an errno.
@@ -378,6 +388,9 @@ pub trait Home {
     /// Asks home to tell the user about the ports of the contained job `pid`.
     #[maybe]
     fn ports(&self, pid: Pid, report: PortReport);
+    /// Reports which command has the terminal of the shell `pid`, if any.
+    #[maybe]
+    fn foreground(&self, pid: Pid, command: Option<Foreground>);
     /// Asks home to move its guests elsewhere because the node is shutting down. Replies after the attempt,
     /// with the number of guests that remain.
     #[at_most_once]
@@ -458,6 +471,9 @@ pub trait Home {
     /// replaces the earlier ones.
     #[maybe]
     fn uses_directories(&self, directories: Vec<(u64, Pid)>, is_complete: bool);
+    /// Reports the [downloads](crate::downloads) that have changed, with their IDs.
+    #[maybe]
+    fn downloads(&self, changes: Vec<(u32, Progress)>);
 }
 
 /// A setting of a process that both kernels hold, and whose change cannot fail.

@@ -11,7 +11,6 @@
 //! that it has deferred under it.
 
 use afield_abi::fuse::{Opcode, RequestHeader, SetAttributesRequest, set_flag};
-use afield_abi::repositories::{Tool, may_equal};
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -57,6 +56,8 @@ pub enum Delegation {
     Date(u64),
     /// From the node: a timer tick has passed since its last change, so the next one must get a later time even if both arrive together.
     Pause,
+    /// From the node: no guest has the `inotify` instance with this handle any longer.
+    Watches(u64),
 }
 
 /// A time that no file at home has been given a later one than.
@@ -126,6 +127,7 @@ impl Delegation {
             Self::Reading(reading) => (17 + u64::from(reading.is_coarse), reading.time_ns),
             Self::Date(time) => (19, time),
             Self::Pause => (20, 0),
+            Self::Watches(instance) => (21, instance),
         };
         DelegationRecord { kind, number }
     }
@@ -146,6 +148,7 @@ impl Delegation {
             })),
             (19, time) => Some(Self::Date(time)),
             (20, 0) => Some(Self::Pause),
+            (21, instance) => Some(Self::Watches(instance)),
             _ => None,
         }
     }
@@ -211,14 +214,13 @@ pub struct LinkSource {
 }
 
 /// Maximum number of link sources that a node holds.
-pub const SOURCES_MAX: usize = 1 << 14;
+pub const SOURCES_MAX: usize = 1 << 16;
 
 /// The number of links from which a further one is not deferred. Every supported file system allows 32 times as many.
 pub const LINKS_MAX: u32 = 1000;
 
-/// Maximum number of entries in a directory that a job holds. It is below every supported file system's limit on
-/// subdirectories.
-pub const NAMES_MAX: usize = 30_000;
+/// Maximum number of entries in a directory that a job holds.
+pub const NAMES_MAX: usize = 250_000;
 
 /// Bit in the `padding` of a request's header: the node has already reported success to the guest.
 pub const DEFERRED: u16 = 1;
@@ -248,12 +250,6 @@ pub const WANTS_SPARES: u16 = 64;
 /// Bit in the `padding` of a change that the node has answered: it sets times to the latest [date](Delegation::Date) instead of the
 /// present. The node can then report those times before home has executed the change.
 pub const DATED: u16 = 1 << 10;
-
-/// Returns whether `name` is that of a repository's metadata, which no job holds. Editors and prompts run version
-/// control tools at any time, and those rely on lock files.
-pub fn is_metadata(name: &[u8]) -> bool {
-    Tool::of_name(name).is_some() || may_equal(name, c".svn")
-}
 
 /// Returns whether a request is deferred because its job holds the files.
 pub fn is_delegated(header: &RequestHeader) -> bool {

@@ -10,9 +10,12 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of devices that one job may request by name.
 pub const NAMES_MAX: usize = 256;
 
+/// Selects GPUs for CUDA, and for HIP too.
+pub const CUDA_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
+
 /// The environment variables that select a vendor's GPUs, in order of precedence.
 pub const GPU_VARIABLES: [(Vendor, &str); 5] = [
-    (Vendor::Nvidia, "CUDA_VISIBLE_DEVICES"),
+    (Vendor::Nvidia, CUDA_VARIABLE),
     (Vendor::Amd, "ROCR_VISIBLE_DEVICES"),
     (Vendor::Amd, "HIP_VISIBLE_DEVICES"),
     (Vendor::Amd, "GPU_DEVICE_ORDINAL"),
@@ -29,6 +32,10 @@ pub struct DeviceRequest {
     pub gpus: Option<Gpus>,
     /// No other job may use the devices at the same time.
     pub is_exclusive: bool,
+    /// Home's [`CUDA_VARIABLE`], which selects among [all](Gpus::All) GPUs.
+    pub selection: Option<String>,
+    /// Set for a project's GPUs. The job gets as many as there are, and neither makes nor heeds a reservation.
+    pub is_optional: bool,
 }
 
 /// How many of a node's GPUs a job requests with `--gpus`.
@@ -53,7 +60,7 @@ pub enum Vendor {
 pub enum Occupancy {
     #[default]
     Free,
-    /// The device is in use, but no job has requested exclusive access.
+    /// A job or another user's process uses the device, but no job has requested exclusive access.
     Shared,
     /// One job has exclusive use of the device.
     Reserved,
@@ -95,6 +102,18 @@ impl DeviceRequest {
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.gpus.is_none()
     }
+
+    /// Returns whether the job cannot run without the devices. It then has its session to itself.
+    pub fn is_required(&self) -> bool {
+        !self.is_empty() && !self.is_optional
+    }
+}
+
+impl Device {
+    /// Orders one vendor's GPUs as their driver does. A spec may list `10` before `2`.
+    pub fn position(&self) -> (usize, &str) {
+        (self.name.len(), &self.name)
+    }
 }
 
 impl fmt::Display for DeviceRequest {
@@ -124,8 +143,10 @@ impl Inventory {
             self.check(device)?;
             chosen.push(device);
         }
-        if let Some(wanted) = request.gpus {
-            chosen.extend(self.select_gpus(wanted)?);
+        match (request.gpus, &request.selection) {
+            (Some(Gpus::All), Some(list)) => chosen.extend(self.select_listed(list)?),
+            (Some(wanted), _) => chosen.extend(self.select_gpus(wanted)?),
+            (None, _) => {}
         }
         Ok(chosen)
     }
@@ -152,6 +173,41 @@ impl Inventory {
             gpus.truncate(count.into());
         }
         Ok(gpus)
+    }
+
+    /// Returns the GPUs that `list` names, in its order. As in CUDA, an entry is an index among the usable GPUs or the start of a
+    /// UUID, and an invalid one ends the list.
+    fn select_listed(&self, list: &str) -> Result<Vec<&Device>, String> {
+        let mut gpus = self.select_gpus(Gpus::All)?;
+        let Some(vendor @ (Vendor::Nvidia | Vendor::Amd)) = gpus.first().and_then(|best| best.gpu) else {
+            return Ok(gpus);
+        };
+        gpus.retain(|gpu| gpu.gpu == Some(vendor));
+        gpus.sort_by_key(|gpu| gpu.position());
+
+        let find = |entry: &str| match entry.parse::<usize>() {
+            Ok(index) => gpus.get(index).copied(),
+            Err(_) if !entry.starts_with("GPU-") && !entry.starts_with("MIG-") => None,
+            Err(_) => {
+                let start = format!("={entry}");
+                let alias = self.devices.iter().find(|it| it.name.contains(&start))?;
+                gpus.iter().copied().find(|gpu| gpu.units == alias.units)
+            }
+        };
+        let mut chosen: Vec<&Device> = Vec::new();
+        for gpu in list.split(',').map(str::trim).map_while(find) {
+            if !chosen.contains(&gpu) {
+                chosen.push(gpu);
+            }
+        }
+
+        match chosen.is_empty() {
+            false => Ok(chosen),
+            true => Err(format!(
+                "{CUDA_VARIABLE}={list} selects none of the GPUs that it can lend, which count from 0 to {}: change or unset that variable",
+                gpus.len() - 1
+            )),
+        }
     }
 
     fn check(&self, device: &Device) -> Result<(), String> {

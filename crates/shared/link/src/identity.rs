@@ -120,9 +120,10 @@ pub fn recorded_file<T: Copy>(devices: &[(u64, u64)], files: &[(u64, T)]) -> imp
     let earlier = Cell::new([0; 2]);
     move |pair @ [first, second]| {
         let numbers = earlier.replace([earlier.get()[1], first]);
-        // In `struct stat`, `st_mode` is in one of the two words after the numbers.
+        // In `struct stat`, `st_mode` is in one of the two words after the numbers. Its unused bits count too,
+        // since one pointer in sixteen has those of a directory's type.
         let is_root_status =
-            numbers[1] <= ROOT_INODE_MAX && pair[MODE_WORD - 2] as u32 & libc::S_IFMT == libc::S_IFDIR;
+            numbers[1] <= ROOT_INODE_MAX && pair[MODE_WORD - 2] as u32 & !0o7777 == libc::S_IFDIR;
         let root = is_root_status.then(|| file(numbers)).flatten();
         root.or_else(|| file(pair).filter(|_| second > ROOT_INODE_MAX))
     }
@@ -174,7 +175,9 @@ mod tests {
         };
         assert_eq!(find(&[0, 49, 1, 0, 0]), None);
         let mut status = [0, 49, 1, 200, 200];
-        status[1 + MODE_WORD] = u64::from(libc::S_IFDIR | 0o555);
+        status[1 + MODE_WORD] = 0x7ffc_057a_42b0;
+        assert_eq!(find(&status), None);
+        status[1 + MODE_WORD] = 1000 << 32 | u64::from(libc::S_IFDIR | 0o555);
         assert_eq!(find(&status), Some(3));
         assert_eq!(find(&[49, 4711]), Some(4));
     }

@@ -17,6 +17,7 @@
 //! * [`invalidation`]: cache invalidations for files that changed at home.
 //! * [`promotion`]: formats for transferring node-local kernel objects to home.
 //! * [`message`]: the format of messages that guests send and receive on sockets at home.
+//! * [`downloads`]: the public archives that a node fetches for its content cache.
 //! * [`migration`]: the state of a guest that moves to another node.
 //! * [`byte_stream`]: the transport between machines: plain or encrypted TCP.
 //! * [`origin`]: how a home identifies its machine and its agent.
@@ -37,6 +38,7 @@
 //! The callback that generates `piggyback` updates runs with the link locked. It must not write to the link, and no thread may
 //! write to the link while it holds a lock that the callback takes. [`afield_sync::rank`] lists those locks.
 
+pub mod areas;
 pub mod byte_stream;
 pub mod carrier;
 mod coalesce;
@@ -46,6 +48,7 @@ pub mod control;
 pub mod copies;
 pub mod deferred;
 pub mod devices;
+pub mod downloads;
 pub mod file_clock;
 pub mod frame;
 pub mod identity;
@@ -81,4 +84,4 @@ pub mod wire;
 pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 67;
+pub const PROTOCOL: u32 = 69;

@@ -1,5 +1,6 @@
 //! The loopback ports that join a contained job's network to home's.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use afield_linux::Errno;
@@ -52,6 +53,27 @@ impl Ports {
     /// Returns whether the job's `listen` can concern home.
     pub fn follows_servers(&self) -> bool {
         self.is_automatic || !self.on_demand.is_empty()
+    }
+
+    /// Returns the pairs of all three lists.
+    pub fn named(&self) -> impl Iterator<Item = &PortPair> {
+        self.published.iter().chain(&self.on_demand).chain(&self.at_home)
+    }
+
+    /// Adds the ports of a project's file, except those that would share a number with one of these.
+    pub fn with(&self, project: &Self) -> Self {
+        let merge = |own: &[PortPair], more: &[PortPair]| {
+            let is_free = |pair: &&PortPair| !self.named().any(|it| it.overlaps(**pair));
+            Vec::from_iter(BTreeSet::from_iter(
+                more.iter().filter(is_free).chain(own).copied(),
+            ))
+        };
+        Self {
+            published: self.published.clone(),
+            on_demand: merge(&self.on_demand, &project.on_demand),
+            is_automatic: self.is_automatic || project.is_automatic,
+            at_home: merge(&self.at_home, &project.at_home),
+        }
     }
 
     /// Lists the job's ports that lead home.

@@ -9,7 +9,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | inode | inode id |
-//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`], [`EXECUTES`], [`MOUNT`], [`OPENS`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`AREA`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`], [`EXECUTES`], [`AWAITS_INDEX`], [`MOUNT`], [`OPENS`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
@@ -51,6 +51,10 @@ pub const HAS_BIRTH_TIME: u32 = 8;
 /// Inode flag: the process that made the FUSE request has write permission on this directory. The node may
 /// cache this fact, because home sends an invalidation if the permission changes.
 pub const WRITABLE: u32 = 16;
+
+/// Field of the flags, with [`HELD`]: the directory's [`Area`](crate::areas::Area).
+pub const AREA: u32 = 7 << 5;
+
 /// Inode flag: creating a file in this directory is expected to succeed, and its file system has ample free
 /// space. The node may then [report success without waiting for home](crate::deferred).
 pub const DEFERRABLE: u32 = 1 << 8;
@@ -70,6 +74,9 @@ pub const NO_XATTRS: u32 = 1 << 12;
 /// Inode flag, with [`DEFERRABLE`]: only its mode decides whether a file in this directory may be executed.
 pub const EXECUTES: u32 = 1 << 13;
 
+/// Inode flag, with [`HELD`]: the job must wait when it replaces git's index, because home then fetches the tracked files in its volumes.
+pub const AWAITS_INDEX: u32 = 1 << 14;
+
 /// The flags of a [`FileSystemRecord`].
 pub const FILE_SYSTEM: u32 = 1 << 15;
 
@@ -84,7 +91,7 @@ pub const OPENS: u32 = 0xff << 24;
 /// The number of files for which each unit of [`OPENS`] stands.
 pub const OPENS_UNIT: usize = 16;
 
-/// Extracts [`MOUNT`] or [`OPENS`] from `flags`.
+/// Extracts [`AREA`], [`MOUNT`] or [`OPENS`] from `flags`.
 pub fn field(flags: u32, mask: u32) -> u8 {
     ((flags & mask) >> mask.trailing_zeros()) as u8
 }
@@ -99,12 +106,14 @@ const ALL_FLAGS: u32 = ENTRIES_WATCHED
     | EMPTY
     | HAS_BIRTH_TIME
     | WRITABLE
+    | AREA
     | DEFERRABLE
     | SPARE
     | HELD
     | HAS_ACLS
     | NO_XATTRS
     | EXECUTES
+    | AWAITS_INDEX
     | MOUNT
     | OPENS;
 
@@ -233,7 +242,10 @@ mod tests {
         assert!(decode(&bytes.repeat(2)).is_err());
         for bad in [
             PostOpAttributes { inode: 0, ..one },
-            PostOpAttributes { flags: 32, ..one },
+            PostOpAttributes {
+                flags: FILE_SYSTEM | 1,
+                ..one
+            },
             PostOpAttributes { birth: 1, ..one },
         ] {
             assert!(decode(bad.as_bytes()).is_err());

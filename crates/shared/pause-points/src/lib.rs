@@ -110,6 +110,21 @@ points! {
     SessionSettled = "session-settled",
     /// During an outage, a periodic survey has reported the calls that have waited since the previous one.
     SessionSurvey = "session-survey",
+
+    /// Home has recorded a snapshot, and has yet to submit its detached job.
+    CommandSubmit = "command-submit",
+    /// The snapshot's keeper is ready, and the job has yet to be recorded on the node.
+    GatewaySubmit = "gateway-submit",
+    /// The job is recorded there, and home has yet to hear of that.
+    GatewaySubmitted = "gateway-submitted",
+    /// Home is about to send a batch of a snapshot's chunks.
+    ContactUpload = "contact-upload",
+    /// A detached job's results have arrived at home, and have yet to get their names.
+    CommandPlace = "command-place",
+    /// They have their names, and the node has yet to hear of that.
+    CommandSettle = "command-settle",
+    /// The node has recorded a fetch, and has yet to delete those files.
+    GatewaySettled = "gateway-settled",
 }
 
 impl PausePoint {

@@ -16,7 +16,7 @@ use afield_linux::atomic_file::{self, Options};
 use afield_linux::own_files::{HOME_DIGITS, has_hex_name};
 use tracing::{debug, warn};
 
-use crate::format::{self, Description, Header, Reader, Record};
+use crate::format::{self, Description, Ending, Header, Reader, Record};
 use crate::ledger::Batch;
 use crate::{checked, existing, make_directory, names, now_ms, remove, sync_directory, used_bytes};
 
@@ -372,11 +372,24 @@ impl Claim {
     /// Offers `lost` to home in a file of its own.
     pub fn keep(&mut self, lost: &mut [Batch]) -> io::Result<()> {
         lost.iter_mut().for_each(|batch| batch.description.first = 0);
+        self.offer_new(&self.header.clone(), lost)
+    }
+
+    /// Tells home of `ending` in a file of its own, since the job may have no undelivered writes.
+    pub fn report(&mut self, ending: Ending) -> io::Result<()> {
+        let header = Header {
+            ending: Some(ending),
+            ..self.header.clone()
+        };
+        self.offer_new(&header, &[])
+    }
+
+    fn offer_new(&mut self, header: &Header, batches: &[Batch]) -> io::Result<()> {
         let draft = self.file("draft")?;
         let mut file = OpenFile::create(&draft)?;
 
         let kept = file
-            .append(&self.header, lost)
+            .append(header, batches)
             .and_then(|()| file.file.sync_data())
             .and_then(|()| self.offer(&draft));
         kept.and(remove(&draft))?;

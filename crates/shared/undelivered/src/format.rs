@@ -20,6 +20,17 @@ pub struct Header {
     pub machine: String,
     /// How long the node keeps the file after its last change.
     pub keep_seconds: Option<u64>,
+    /// Set in a file without writes, which only reports this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ending: Option<Ending>,
+}
+
+/// The node's own decision to end a job that has lost its home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ending {
+    pub job: Job,
+    /// A clause for the user, to follow "because".
+    pub cause: String,
 }
 
 /// Describes a target. It replaces earlier descriptions in the same file.

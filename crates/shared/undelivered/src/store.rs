@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use afield_link::contain::ProjectRoot;
 use afield_link::origin;
-use afield_link::undelivered::{Detached, KeptFile, Target};
+use afield_link::undelivered::{Detached, Job, KeptFile, Target};
 use afield_linux::Pid;
 use afield_linux::atomic_file::{self, Options, TEMPORARY_SUFFIX};
 use serde::Serialize;
@@ -27,6 +27,9 @@ const NODE_BYTES_MAX: u64 = 4 << 30;
 
 /// An unfinished copy that has not grown for this long belongs to an agent that is gone.
 const ABANDONED_AGE: Duration = Duration::from_mins(10);
+
+/// A session that has had no new project for this long, and whose agent is gone, is no longer worth a hint. Its node may be gone too.
+const HINT_AGE_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// The number of grants that are remembered for each restricted node.
 const GRANTS_MAX: usize = 64;
@@ -57,6 +60,8 @@ pub struct Saved {
     pub pieces: BTreeMap<u64, Piece>,
     /// The files that describe it, with or without writes.
     pub sources: Vec<Arc<Path>>,
+    /// Why the node has ended the job, if that was its own decision.
+    pub cause: Option<String>,
 }
 
 impl Saved {
@@ -143,6 +148,8 @@ impl Saved {
 pub struct Contents {
     /// By node, session and target.
     pub saved: BTreeMap<(String, String, Target), Saved>,
+    /// By node and job, the cause of each [ending](crate::format::Ending) and the file that reports it.
+    pub causes: BTreeMap<(String, Job), (String, Arc<Path>)>,
     /// The files that could be read.
     pub files: Vec<PathBuf>,
     pub problems: Vec<(PathBuf, io::Error)>,
@@ -188,6 +195,11 @@ impl Contents {
             self.problems.push((path.to_owned(), error));
         }
 
+        if let Some(ending) = header.ending {
+            self.causes
+                .insert((node.to_owned(), ending.job), (ending.cause, Arc::clone(&source)));
+        }
+
         let is_restricted = path.with_extension(RESTRICTED).try_exists()?;
         let fetched_ms = epoch_ms(path.metadata()?.modified()?);
         for (target, mut description) in descriptions {
@@ -211,6 +223,7 @@ impl Contents {
                     description: description.clone(),
                     pieces: BTreeMap::new(),
                     sources: Vec::new(),
+                    cause: None,
                 }),
                 Entry::Vacant(_) => continue,
             };
@@ -365,6 +378,10 @@ impl Store {
         );
         for saved in all.values_mut() {
             saved.description.outcome = outcomes.get(&job(saved)).copied();
+            if let Some((cause, source)) = contents.causes.get(&job(saved)) {
+                saved.cause = Some(cause.clone());
+                saved.sources.push(Arc::clone(source));
+            }
         }
         Ok(contents)
     }
@@ -412,12 +429,17 @@ impl Store {
         Ok(all)
     }
 
-    /// Records the projects whose jobs on `node` would outlive this agent, for its session with this `number`.
-    pub fn set_projects(&self, node: &str, number: u64, projects: &[(Pid, ProjectRoot)]) -> io::Result<()> {
+    /// Records that the jobs of this agent's session `number` on `node` would outlive it, and their projects. `None` removes the record.
+    pub fn set_projects(
+        &self,
+        node: &str,
+        number: u64,
+        projects: Option<&[(Pid, ProjectRoot)]>,
+    ) -> io::Result<()> {
         let path = self.own_file(node, &format!("{}-{number}{PROJECTS}", origin::OURS.pid));
-        if projects.is_empty() {
+        let Some(projects) = projects else {
             return remove(&path);
-        }
+        };
 
         let session = Detached {
             origin: origin::OURS.clone(),
@@ -440,6 +462,25 @@ impl Store {
                     .filter(|it| origin::is_gone(it, now_ms()))
                     .map(|it| (path, it)),
             );
+        }
+        Ok(all)
+    }
+
+    /// Returns the nodes on which an earlier agent may have left jobs that [`orphans`](Self::orphans) does not list yet.
+    pub fn nodes_to_ask(&self) -> io::Result<Vec<String>> {
+        let is_recent = |path: &Path| {
+            let changed = path.metadata().and_then(|file| file.modified());
+            changed.is_ok_and(|time| time.elapsed().unwrap_or_default() < HINT_AGE_MAX)
+        };
+        let mut all = Vec::new();
+        for node in self.nodes()? {
+            if self
+                .abandoned_projects(&node)?
+                .iter()
+                .any(|(path, _)| is_recent(path))
+            {
+                all.push(node);
+            }
         }
         Ok(all)
     }

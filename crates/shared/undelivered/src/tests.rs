@@ -12,7 +12,7 @@ use afield_linux::Pid;
 
 use crate::copy::{Caveat, complete};
 use crate::directory::{Claim, Directory, expire};
-use crate::format::{Header, Naming, Outcome, Position, Progress, Reader, Renamed};
+use crate::format::{Ending, Header, Naming, Outcome, Position, Progress, Reader, Renamed};
 use crate::ledger::{Ledger, NameChange};
 use crate::now_ms;
 use crate::store::{Contents, Store};
@@ -32,6 +32,7 @@ fn claim(root: &Path) -> (Directory, Claim) {
             session: "a1".into(),
             machine: "b2".into(),
             keep_seconds: Some(60),
+            ending: None,
         })
         .unwrap();
     (directory, claim)
@@ -272,6 +273,27 @@ fn an_orphans_end_reaches_the_writes_that_were_fetched_before() {
         assert_eq!(state(root.path()), (Some(outcome), Some(progress)));
         assert!(ledger.take_lost().is_empty());
     }
+}
+
+#[test]
+fn the_cause_of_an_ending_arrives_with_and_without_writes() {
+    let root = temporary();
+    let ((directory, mut claim), mut ledger) = (claim(root.path()), ledger(root.path(), 0));
+    let contents = || Store::new(&root.path().join("home")).contents().unwrap();
+    let ending = Ending {
+        job: Job::default(),
+        cause: "it was stuck".into(),
+    };
+    claim.report(ending).unwrap();
+    assert!(recover(&directory, root.path()).is_none());
+    assert_eq!((contents().causes.len(), contents().problems.len()), (1, 0));
+
+    ledger.record(FILE, Some(Arc::default()), Position::At(0), (*b"ab").into());
+    save(&mut ledger, &mut claim);
+    claim.finish().unwrap();
+    assert!(recover(&directory, root.path()).is_some());
+    let (_, saved) = contents().saved.pop_first().unwrap();
+    assert_eq!(saved.cause.as_deref(), Some("it was stuck"));
 }
 
 #[test]

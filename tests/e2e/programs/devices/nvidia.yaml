@@ -34,6 +34,12 @@ containerEdits:
   - args: [nvidia-cdi-hook, disable-device-node-modification]
     hookName: createContainer
     path: /mnt/nvidia-cdi-hook
+  - args: [nvidia-cdi-hook, update-application-profile]
+    hookName: createContainer
+    path: /mnt/nvidia-cdi-hook
+  - args: [nvidia-cdi-hook, apply-cuda-memory-limits, --driver-root, "", --gpu-id, GPU-a0]
+    hookName: createRuntime
+    path: /mnt/nvidia-cdi-hook
   mounts:
   - containerPath: /run/nvidia-persistenced/socket
     hostPath: /run/nvidia-persistenced/socket

@@ -10,7 +10,7 @@ cat > launch <<END
 XDG_CACHE_HOME=$PWD/cache AFIELD_CDI_DIRS=$PWD/cdi exec sh
 END
 printf '[node.cluster]\ncommand = ["sh", "%s"]\noptions = "priority=normal"\n' "$PWD/launch" > config.toml
-export AFIELD_CONFIG=$PWD/config.toml CUDA_VISIBLE_DEVICES=1
+export AFIELD_CONFIG=$PWD/config.toml
 job() { afield run --on cluster --gpus all sh -c "echo /dev/gpu? \${CUDA_VISIBLE_DEVICES-unset}; $1"; }
 
 # The first job keeps its daemon running while the second gets another allocation on the same machine.
@@ -20,6 +20,7 @@ read -r gpus < first
 [ "$gpus" = '/dev/gpu0 /dev/gpu1 /dev/gpu2 /dev/gpu3 unset' ]
 echo 3,2 > allocation
 [ "$(job :)" = '/dev/gpu2 /dev/gpu3 unset' ]
+[ "$(CUDA_VISIBLE_DEVICES=1 job :)" = '/dev/gpu3 0' ]
 echo > gate
 wait $!
 

@@ -50,6 +50,17 @@ stop_from_inside() {
     wait "$job"
 }
 
+stop_with_a_pid() {
+    stay named
+    local named=$job
+    stay other
+
+    fails 0 'also ending 1 other job .*kill PID' afield stop "$named"
+    equal "$(awk '/^  / { print $1, $2 }' message)" "$job sh"
+    ends_with 143 "$named"
+    ends_with 143 "$job"
+}
+
 stop_after_the_exit() {
     afield pause-point hold relay-end
     start sh -c 'exit 3'

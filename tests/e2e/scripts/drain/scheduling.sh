@@ -84,6 +84,20 @@ a_drain_does_not_wait_for_a_dead_agent() {
     equal "$(afield run --on n1 --node-volume volume cat volume/data)" saved
 }
 
+stop_cancels_the_queued_jobs_of_its_project() {
+    start_node n1 cpus=1
+    echo 'contain = "project"' > afield.toml; afield init --approve
+    start a 1 --on n1 --queue
+    for name in b c; do submit $name 1 --on n1 --queue; await queued $name; done
+    submit other 1 --on n1 --queue --no-project; await queued other
+
+    equal "$(afield stop)" 'cancelled 2 queued jobs'
+    ends_with a 143
+    for name in b c; do ends_with $name 125; test ! -e $name; done
+    await test -s other
+    finish other
+}
+
 frozen_guests_survive_a_drain() {
     start_node n1
     start a 8 --on n1; start b '32 shared' --on n1; start clock 1 --on home

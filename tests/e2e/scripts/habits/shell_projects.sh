@@ -31,6 +31,12 @@ enter "cd $top/other" 1
 echo "cd $top/other" | SHELL=/bin/sh afield shell big 2>&1 | grep 'container lacks'
 enter "sh -c 'cd $top/nested'" 2
 
+# A project without volumes is only slow, so a command may run there.
+mkdir ../plain; echo 'own = ["."]' >../plain/afield.toml; env -C ../plain afield init --approve
+enter "cd $top/plain && afield run touch ran" 2
+await grep -a "does not have the entries of .own. in $top/plain/afield.toml" screen
+test -e ../plain/ran
+
 # A file counts once it is approved, and so does a new volume of the shell's own project.
 enter "cd $top/later" 2
 env -C ../later afield init --approve

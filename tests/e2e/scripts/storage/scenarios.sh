@@ -12,7 +12,7 @@ copy() { grep -m 1 -o '/.afield/kept/[0-9a-f]*' said; }
 copies() { [ "$(find n/afield-jobs-*/*/kept -type f -printf '%f\n' | sort | xargs)" = "$*" ]; }
 free_mib() { echo $(($(stat -fc '%a * %S' n) >> 20)); }
 has_free() { (($(free_mib) >= $1)); }
-pieces() { find n/cache/afield/contents -type f ! -name total | wc -l; }
+pieces() { find n/cache/afield/contents -type f ! -name total ! -name afield-evicted | wc -l; }
 new_data() { head -c $1M /dev/urandom > data; touch -d yesterday data; }
 
 # leave NAME MIB [DIRECTORY]

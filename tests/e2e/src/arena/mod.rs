@@ -92,6 +92,8 @@ pub struct Arena {
     grace: &'static str,
     /// Variables for every process, at home and on the node.
     pub(crate) environment: Vec<(&'static str, &'static str)>,
+    /// Further variables for the node daemon.
+    node_variables: Vec<(OsString, OsString)>,
     /// The names of the product's timers that do not end.
     long_timers: Vec<&'static str>,
     short_timers: Vec<&'static str>,
@@ -148,6 +150,7 @@ impl Arena {
             short_timers: Vec::new(),
             environment: Vec::new(),
             masked_features: None,
+            node_variables: Vec::new(),
             grace: LINK_GRACE,
             watch,
         };
@@ -506,6 +509,8 @@ impl Arena {
             .env("AFIELD_LINK_GRACE_SECONDS", self.grace)
             // Many tests map a file on two machines on purpose, and compare their messages with a native run.
             .env("AFIELD_FILES_MAPPED_DATA", "*")
+            // No test may reach a public host.
+            .env("AFIELD_FILES_DOWNLOAD", "false")
             .env("AFIELD_FILES_ASKED", self.base.join("asked"));
         for name in [
             "AFIELD_FILES_CACHE",

@@ -1,5 +1,6 @@
 //! Starts and stops a test's node daemons.
 
+use std::ffi::OsString;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -19,6 +20,11 @@ impl Arena {
         if self.mode.place == Place::Tcp {
             self.start_node_in(self.node_namespaces(), &self.node_address());
         }
+    }
+
+    /// Affects only nodes started afterwards.
+    pub fn set_node_variable(&mut self, name: &str, value: impl Into<OsString>) {
+        self.node_variables.push((name.into(), value.into()));
     }
 
     /// Starts the node daemon in the mount namespace of `process`.
@@ -109,6 +115,7 @@ impl Arena {
             self.masked_features
                 .map(|(_, on_node)| ("AFIELD_CPU_WITHOUT".into(), on_node.into())),
         );
+        job.environment.extend(self.node_variables.clone());
         let node = self.start_daemon(job, namespaces);
         if !node.prints_before("listening on ", Instant::now() + daemon_timeout()) {
             let is_alive = node.is_alive();

@@ -98,6 +98,12 @@ fn any_shell_is_warned_of_other_projects() {
 }
 
 #[test]
+fn a_shell_gets_new_ports_and_explains_its_last_slow_command() {
+    require(&["python3"]);
+    in_project(script!("habits/shell_commands.sh"));
+}
+
+#[test]
 fn bash_shows_the_node() {
     shows_the_node("bash");
 }

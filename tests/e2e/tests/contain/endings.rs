@@ -99,6 +99,7 @@ fn a_node_without_contact_postpones_no_kill_on_another() {
 modes! {
     stop_terminates_every_process: |mode| scenario(mode, "stop_reaches_every_process");
     stop_works_inside_a_container: |mode| scenario(mode, "stop_from_inside");
+    stop_names_the_other_jobs_of_a_container: |mode| scenario(mode, "stop_with_a_pid");
     stop_finds_a_renamed_project: |mode| {
         if std::env::temp_dir().metadata().unwrap().created().is_err() {
             afield_runner::skip("the temporary directory has no birth times, by which a renamed project is found");

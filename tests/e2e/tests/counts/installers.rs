@@ -9,9 +9,14 @@ const PACKAGES: u64 = 100;
 const FILES: u64 = 6;
 
 fn arena() -> Arena {
+    arena_with(&[])
+}
+
+fn arena_with(short_timers: &[&'static str]) -> Arena {
     require(&["python3"]);
     let mut arena = Arena::new(Mode::TCP);
     arena.shorten_timer("recent-changes");
+    short_timers.iter().for_each(|name| arena.shorten_timer(name));
     arena.start_node();
     arena.write("install.py", script!("counts/installers/install.py"));
     arena.prepare(&format!("python3 -S install.py store {PACKAGES} {FILES}"));
@@ -56,6 +61,17 @@ fn expect_waits(arena: &Arena, script: &str, operations: &[&str], waits_max: u64
 }
 
 #[test]
+fn changes_after_a_pause() {
+    let mut arena = arena_with(&["holdings"]);
+    // The pauses outlast the lease on space, and then the holding too.
+    let script = "mkdir -p tree/a; cd tree; for i in $(seq 200); do echo $i > a/$i; done; sleep 2.2
+        python3 -Sc 'import os; [os.rename(f\"a/{i}\", f\"a/{i}.old\") for i in range(1, 201)]'; sleep 3.2; rm -r a";
+    expect_waits(&arena, script, &["rename", "unlink"], 50);
+    arena.prepare("rmdir tree");
+    arena.expect_clean();
+}
+
+#[test]
 fn links_from_a_store() {
     let mut arena = arena();
     // In the second run, the node knows the files before the job links any.
@@ -89,6 +105,26 @@ fn links_after_home_has_removed_the_tree() {
 }
 
 #[test]
+fn copies_with_attributes() {
+    let mut arena = arena();
+    arena.prepare("rm store/?[0-9]/*; chmod 750 store/1; chmod 555 store/2; chmod 2775 store/3");
+    expect_waits(
+        &arena,
+        "exec cp -a store tree",
+        &["setxattr", "removexattr"],
+        PACKAGES / 2,
+    );
+    arena.prepare(
+        "list() { find $1 -printf '%P %M %T@\\n' | sort; }; equal \"$(list tree)\" \"$(list store)\"; chmod u+w store/2 tree/2",
+    );
+
+    // A directory that has got ACLs must lose them again.
+    arena.write("acls.py", script!("counts/installers/acls.py"));
+    expect_waits(&arena, "exec python3 -S acls.py", &["setxattr"], 10);
+    arena.expect_clean();
+}
+
+#[test]
 fn lookups_in_a_hashed_store() {
     let mut arena = arena();
     arena
@@ -102,6 +138,19 @@ fn lookups_in_a_hashed_store() {
 }
 
 #[test]
+fn new_files_in_a_large_directory() {
+    let mut arena = arena();
+    arena.prepare(
+        "mkdir tree; cd tree; python3 -Sc 'import os
+for i in range(31000): os.link(f\"../store/{i % 100}/0\", f\"{i:020}\")'",
+    );
+    let script = "for i in $(seq 200); do echo $i > tree/$i; done";
+    expect_waits(&arena, script, &["create"], 50);
+    arena.prepare("test $(cat tree/200) = 200");
+    arena.expect_clean();
+}
+
+#[test]
 fn many_open_files() {
     let mut arena = arena();
     expect_waits(
@@ -111,6 +160,17 @@ fn many_open_files() {
         20,
     );
     arena.prepare("test $(cat tree/* | wc -c) = 200");
+    arena.expect_clean();
+}
+
+#[test]
+fn bytecode_in_a_read_only_environment() {
+    let mut arena = arena();
+    arena.write("refused.py", script!("counts/installers/refused.py"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| arena.prepare("await test -e ready; chmod u+w store/0; touch allowed"));
+        expect_waits(&arena, "exec python3 -S refused.py", &["mkdir"], 20);
+    });
     arena.expect_clean();
 }
 

@@ -16,6 +16,7 @@ mod locks;
 mod prefetch;
 mod round_trips;
 mod starts;
+mod watchers;
 
 fn main() -> std::process::ExitCode {
     let mut runner = afield_e2e::runner();

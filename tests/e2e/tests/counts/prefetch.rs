@@ -24,6 +24,8 @@ modes! {
     installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, give_to_root));
     packages_after_many_files [long_remote]: |mode| run(mode, |arena| packages(arena, fill_descriptor_cache));
     package_metadata [remote]: |mode| run(mode, package_metadata);
+    first_import [remote]: |mode| run(mode, first_import);
+    changes_during_an_import [remote]: |mode| run(mode, changes_during_an_import);
     tracked_sources [remote]: |mode| run(mode, tracked_sources);
     new_worktree [remote]: |mode| run(mode, new_worktree);
     caches_in_a_new_worktree [remote]: |mode| run(mode, caches_in_a_new_worktree);
@@ -267,6 +269,69 @@ fn package_metadata(arena: &mut Arena) {
     let (_, explained) = count_misses(arena, &["sh", "-ec", script]);
     let trips = trips_below(&explained, &arena.work().join("node_modules/p"));
     assert!(trips <= 16, "{:#}", explained["paths"]);
+}
+
+/// Installs the packages of `install.py` in an environment for each of `forms`, which are `source` or `bytecode`.
+fn install_modules(arena: &mut Arena, forms: &str) {
+    arena.shorten_timer("recent-changes");
+    arena.start_node();
+    arena.prepare(&format!(
+        "{}python3 install.py {forms}",
+        write_files!("counts/prefetch/", "install.py")
+    ));
+    std::thread::sleep(SOON_SETTLED);
+}
+
+/// An import of 300 modules from 30 packages waits a few times. It gets no other modules, and changes no access time of a wrong guess.
+fn first_import(arena: &mut Arena) {
+    install_modules(arena, "source bytecode");
+    let is_cached = |text: &str| {
+        let mut search = Command::new("grep");
+        search.args(["-rqsF", text]).arg(arena.node_cache());
+        search.status().unwrap().success()
+    };
+
+    for form in ["source", "bytecode"] {
+        let top = arena.work().join(form);
+        let access_times = || {
+            let mut find = Command::new("find");
+            find.arg(&top).args(["-name", "foreign*", "-printf", "%A@ "]);
+            find.output().unwrap().stdout
+        };
+        let before = access_times();
+        let (_, explained) = count_misses(arena, &["python3", "-B", "use.py", form, "300"]);
+        assert!(trips_below(&explained, &top) <= 15, "{:#}", explained["paths"]);
+
+        until("the wrong guess", || {
+            is_cached(&format!("{form} foreign")).then_some(())
+        });
+        assert_eq!(access_times(), before);
+        assert!(!is_cached(&format!("{form} unused")));
+    }
+}
+
+/// Modules that are edited, replaced or shadowed after home has described them are imported in their new form.
+fn changes_during_an_import(arena: &mut Arena) {
+    install_modules(arena, "source bytecode");
+    for form in ["source", "bytecode"] {
+        let mut job = arena.guest(
+            &["python3", "-B", "use.py", form, "3630", "pause"],
+            Duration::from_mins(1),
+        );
+        job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
+        let running = arena.start(&job);
+
+        let paused = arena.work().join("paused");
+        until("the pause", || paused.exists().then_some(()));
+        arena.prepare(&format!(
+            "(cd {form}/lib/*/site-packages/big
+            echo 'value = 11' > p3/m3.py; echo 'value = 21' > p4/new; mv p4/new p4/m4.py
+            mkdir p5/m5; echo 'value = 301' > p5/m5/__init__.py
+            rm -r p6; mkdir p6; echo 'value = 3010' > p6/__init__.py)
+            rm paused"
+        ));
+        running.wait().expect_exit(0);
+    }
 }
 
 /// Returns the number of waits for the paths whose text starts with `prefix`.

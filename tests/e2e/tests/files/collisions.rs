@@ -132,11 +132,19 @@ for n in range(1, 61): __import__(f'm{n}')";
 }
 
 #[test]
-fn a_repositorys_metadata_is_never_held() {
+fn only_known_metadata_is_held() {
     let mut arena = arena();
-    arena.prepare("mkdir -p old/.git/refs");
+    arena.prepare("mkdir -p old/.git/lfs");
     for (preparation, directory) in [
-        (":", "old/.git/refs"),
+        (":", "old/.git/lfs"),
+        (
+            "echo > old/.git/HEAD; mkdir -p old/.git/annex/a",
+            "old/.git/annex/a",
+        ),
+        (
+            "echo > old/.git/HEAD; mkdir -p x/y/z; mv x/y old/.git/moved",
+            "old/.git/moved/z",
+        ),
         ("mkdir -p a/b/.hg/store", "a/b/.hg/store"),
         ("mkdir -p c/d/.jj", "c/d/.jj"),
         ("mkdir -p e/f/new/g; mv e/f/new e/f/.svn", "e/f/.svn/g"),

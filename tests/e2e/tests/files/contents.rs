@@ -131,7 +131,7 @@ fn pieces(arena: &Arena) -> Vec<PathBuf> {
 
 fn pieces_in(folder: &Path) -> Vec<PathBuf> {
     let mut files = files(folder);
-    files.retain(|path| !path.ends_with("total"));
+    files.retain(|path| !path.ends_with("total") && !path.ends_with("afield-evicted"));
     files
 }
 

@@ -19,6 +19,7 @@ mod moved_directories;
 mod named_files;
 mod quiet_directories;
 mod random_calls;
+mod repositories;
 mod shared_files;
 mod trees;
 mod trials;

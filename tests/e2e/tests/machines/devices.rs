@@ -59,6 +59,27 @@ fn queued_jobs_get_their_gpus_alone_and_in_order() {
 }
 
 #[test]
+fn a_queued_detached_job_reserves_one_of_the_projects_gpus() {
+    scenario("detached_queue", NOBODY);
+}
+
+#[test]
+fn a_projects_jobs_share_their_gpus_container_and_session() {
+    scenario("project", NOBODY);
+}
+
+#[test]
+fn jobs_keep_off_the_gpus_of_other_users() {
+    scenario("shared_server", NOBODY);
+}
+
+#[test]
+fn jobs_get_what_nvidias_own_tools_would_set_up() {
+    afield_e2e::require(&["objcopy"]);
+    scenario("toolkit", NOBODY);
+}
+
+#[test]
 fn jobs_with_devices_stay_on_their_node() {
     scenario("moves", NOBODY);
 }

@@ -3,7 +3,9 @@
 mod bootstrap;
 mod clusters;
 mod deletion;
+mod detached;
 mod devices;
+mod downloads;
 mod homes;
 mod node_costs;
 mod node_directories;

@@ -119,6 +119,21 @@ refuses 'node gone is removed, but its cache may still have your files' afield n
 }
 
 #[test]
+fn a_job_says_once_that_the_cache_is_too_small() {
+    check(
+        r#"
+head -c 12M /dev/urandom >data; touch -d yesterday data
+afield node add box ssh://box --options priority=normal,cache=2M
+notices() { afield run --stay --on box cksum data 2>said; grep -c 'sent again; raise its `cache=`' said || :; }
+test $(notices | tail -n 1) = 0
+await eval 'test -n "$(find n -name afield-evicted)"'
+afield agent stop
+test $(notices | tail -n 1) = 1
+"#,
+    );
+}
+
+#[test]
 fn a_cache_is_shown_limited_cleared_and_purged() {
     check(
         r#"

@@ -255,7 +255,7 @@ fn lazy_binding_survives_a_cpu_with_other_registers() {
             "interpreter: status 0",
             "midway: status 0",
             "restored: status 0",
-            "signal stack of 4096 bytes",
+            "signal stack of 3072 bytes",
             "status 0",
         ],
     );

@@ -19,6 +19,7 @@ scenarios! {
     a_job_gives_way_when_its_slice_is_used_up;
     a_job_gives_way_when_a_signal_needs_home;
     a_long_queue_refuses_jobs_beyond_its_limit;
+    stop_cancels_the_queued_jobs_of_its_project;
     memory_pressure_moves_guests_to_a_node_or_home;
     memory_pressure_freezes_a_guest_that_fits_nowhere;
     a_guest_that_cannot_leave_is_killed_at_the_limit;

@@ -83,4 +83,5 @@ scenarios! {
     lost_programs_do_not_flood_home: "bash";
     delayed_programs_may_wait_for_each_other: "bash";
     a_plain_job_tells_where_it_ran: "script";
+    jobs_that_start_together_use_all_nodes: "bash";
 }

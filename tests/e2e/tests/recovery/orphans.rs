@@ -189,6 +189,51 @@ fn a_contained_orphan_ends_or_says_what_it_waits_for() {
     arena.expect_clean();
 }
 
+/// Starts `waits.py` with a volume, and kills the agent while the link is down. Returns the job, and its process on the node.
+fn leave_orphan(arena: &mut Arena) -> (Running, Pid) {
+    arena.prepare("mkdir volume stuck.d");
+    let run = "afield run --on node --contain --node-volume volume";
+    let job = arena.start(&arena.bash(&format!(
+        "exec {run} sh -c 'test -d stuck.d; python3 waits.py stuck'"
+    )));
+    let program = until_named(arena, "stuck ready");
+
+    arena.stop_relay();
+    outage::kill_agent(arena, &job, true);
+    arena.start_relay(&[]);
+    (job, program)
+}
+
+#[test]
+fn ps_names_the_node_to_ask_after_a_restart() {
+    let mut arena = patient_node();
+    let (job, _) = leave_orphan(&mut arena);
+    arena.output(
+        r#"set -e; afield ps 2>&1 | grep 'may still run on node node: `afield recover --on node`'
+        is_listed() { afield recover --on node && afield ps > said 2>&1 && grep 'orphaned.*waits.py' said && ! grep 'may still' said; }
+        await is_listed
+        afield recover --end $(awk '$3 == "orphaned" && /waits.py/ { print $1 }' said)"#,
+    );
+    job.wait().expect_exit(125);
+    arena.expect_clean();
+}
+
+#[test]
+fn a_killed_orphan_says_what_it_was_waiting_for() {
+    let mut arena = patient_node();
+    let (job, program) = leave_orphan(&mut arena);
+    kill_process(program, Signal::USR1).unwrap();
+    arena.output(
+        r#"set -e; why="ended the orphaned job .*waits.py.*waiting for home in mkdir.* on $PWD/stuck.d/results.*--detach"
+        is_said() { afield recover --on node >> said 2>&1 && grep "$why" said; }
+        await is_said
+        await eval 'afield log | grep "$why"'
+        await eval 'afield nodes && ! afield ps | grep orphaned'"#,
+    );
+    job.wait().expect_exit(125);
+    arena.expect_clean();
+}
+
 /// The agent is terminated after the link has gone, as in a shutdown that ends ssh first.
 #[test]
 fn a_projects_daemon_survives_a_shutdown_without_a_link_until_it_is_stopped() {
@@ -243,6 +288,7 @@ fn an_orphan_can_save_before_the_grace_period_ends() {
     arena.output(&format!("await {run} grep -s saved volume/data"));
     job.wait().expect_exit(125);
     arena.output("await sh -c 'afield nodes && ! afield ps | grep orphaned'");
+    arena.output("await sh -c 'afield log | grep \"ended the orphaned job.*daemon.sh.*link.grace_seconds\"'");
     arena.expect_clean();
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Ended, Mode, Running, require, script, until};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::outage::{arena, kill_agent, leave, node_keeps, prepare, start, until_guest};
+use crate::common::outage::{arena, kill_agent, leave, node_keeps, prepare, start, until_guest, until_named};
 
 /// Waits until the file `said` reports a long outage.
 fn until_reported(arena: &Arena) {
@@ -23,6 +23,15 @@ fn until_blocked(guest: Pid) {
         let place = fs::read_to_string(format!("/proc/{}/wchan", guest.as_raw_nonzero())).unwrap();
         place.find("request_wait")
     });
+}
+
+/// Waits until the node has reported the calls that are blocked now. That takes two surveys, and another may have begun earlier.
+fn await_surveys(arena: &Arena) {
+    for _ in 0..3 {
+        let hold = arena.hold("session-survey");
+        arena.until_held(&hold);
+        arena.release(hold);
+    }
 }
 
 /// Waits until the copies, in the directory `copies`, pass `check`.
@@ -55,13 +64,8 @@ fn writes_arrive_once_and_the_waiting_call_is_named() {
         until_guest(&arena, &format!("({task} done)"));
     }
 
-    // The node reports a call that two surveys have found waiting. The first survey may have begun before the call.
     until_blocked(until_guest(&arena, "(logs done)"));
-    for _ in 0..3 {
-        let hold = arena.hold("session-survey");
-        arena.until_held(&hold);
-        arena.release(hold);
-    }
+    await_surveys(&arena);
     until_reported(&arena);
     arena.start_relay(&[]);
 
@@ -69,6 +73,31 @@ fn writes_arrive_once_and_the_waiting_call_is_named() {
     outcome.expect_exit(0);
     let report = format!("for home in mkdir on {}/there/logs.made", arena.work().display());
     assert!(outcome.output().contains(&report), "{}", outcome.output());
+    arena.expect_clean();
+}
+
+#[test]
+fn a_contained_job_names_its_waiting_call_and_the_remedy() {
+    let mut arena = Arena::with_pause_points(Mode::TCP);
+    arena.shorten_timer("reported-waits");
+    let mut arena = prepare(arena, "");
+    arena.write("waits.py", script!("orphans/waits.py"));
+    let job = start(
+        &arena,
+        r#"mkdir night.d; "${@:1:4}" --contain sh -c 'test -d night.d; python3 waits.py night'"#,
+    );
+    let program = until_named(&arena, "night ready");
+    arena.stop_relay();
+    kill_process(program, Signal::USR1).unwrap();
+    until_blocked(program);
+    await_surveys(&arena);
+    arena.start_relay(&[]);
+
+    let outcome = job.wait();
+    outcome.expect_exit(7);
+    let report = format!("for home in mkdir on {}/night.d/results", arena.work().display());
+    assert!(outcome.message().contains(&report), "{}", outcome.message());
+    assert_eq!(outcome.message().matches("afield run --detach").count(), 1);
     arena.expect_clean();
 }
 

@@ -32,6 +32,10 @@ pub fn run(settings: &Settings) -> Result<(), Failure> {
         tracing::warn!("this agent may end with the systemd unit that has started it: {error}");
     }
 
+    if let Err(failure) = crate::detached::resume(settings) {
+        tracing::warn!("detached jobs may wait for this machine until `afield ps`: {failure}");
+    }
+
     let options = settings.options.clone();
     let nodes = KnownNodes(Arc::new(known_nodes(&options)));
     let first = agent_options(settings, nodes.clone());
@@ -69,13 +73,15 @@ fn agent_options(settings: &Settings, nodes: KnownNodes) -> AgentOptions {
             disabled: settings.shortcuts_off.value,
             bytes_max: usize::try_from(settings.ahead_bytes_max.value).unwrap_or(usize::MAX),
         },
+        download_hosts: (settings.download.value)
+            .then(|| afield_archives::Hosts(settings.download_hosts.value.clone())),
         node_arguments,
         readers: settings.readers.value as usize,
         key: settings.key(),
         access_history: settings.asked.value.clone(),
         state: settings.state.clone(),
         grants: grants(&settings.options),
-        shell_warning: crate::job::nested::shell_warning,
+        shell_projects: crate::job::nested::SHELL_PROJECTS,
         temporary_directories: afield_daemon::stored::temporary_candidates(&settings.volumes_directory.value),
         nodes,
         store: settings.store(),
@@ -153,7 +159,7 @@ pub fn reload(settings: &Settings) -> Result<(), Failure> {
 /// Stops the agent. Also succeeds if the agent is not running.
 pub fn stop(settings: &Settings, force: bool) -> Result<(), Failure> {
     match client::stop(&settings.runtime(), force)? {
-        Stopped::None | Stopped::Ended => Ok(()),
+        Stopped::None | Stopped::Ended => Ok(afield_submissions::client::stop_all(&settings.runtime())?),
         Stopped::Holds(count) => Err(failure!(
             "agent not stopped: programs have {} there (see `afield locks`, `afield name list` and \
              `afield mail list`; `afield agent stop --force` drops them)",

@@ -16,7 +16,11 @@ use crate::failure::Failure;
 
 /// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging. Returns a handle for
 /// replacing the log filter.
-fn become_daemon(settings: &Settings) -> Result<reload::Handle<Targets, Registry>, Failure> {
+pub(super) fn become_daemon(settings: &Settings) -> Result<reload::Handle<Targets, Registry>, Failure> {
+    become_daemon_with(settings.log_filter().map_err(Failure::internal)?)
+}
+
+pub(super) fn become_daemon_with(filter: Targets) -> Result<reload::Handle<Targets, Registry>, Failure> {
     use afield_home_sys::signals::{self, Disposition};
 
     signals::ignore_broken_pipes();
@@ -24,7 +28,6 @@ fn become_daemon(settings: &Settings) -> Result<reload::Handle<Targets, Registry
     signals::set_disposition(libc::SIGCHLD, Disposition::Default, 0).map_err(Failure::internal)?;
     afield_proto::panic::exit_on_panic_in_daemon();
 
-    let filter = settings.log_filter().map_err(Failure::internal)?;
     let writer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
         .with_ansi(false);

@@ -2,30 +2,87 @@
 
 use afield_linux::Pid;
 use afield_proto::queue::{Change, Queued};
-use afield_proto::{agents, client};
+use afield_proto::{agents, client, print_notice};
+use afield_snapshot::calls::Order;
 use afield_text::printable;
 use serde_json::json;
 
-use crate::cli::{Queue, QueueCommand};
+use crate::cli::{JobName, Queue, QueueCommand};
+use crate::command::detached::control;
 use crate::config::Settings;
+use crate::detached::Listed;
 use crate::failure::Failure;
-use crate::output::{clock, list, since};
+use crate::output::{align, clock, json_array, output, since};
 
 /// Lists, reprioritizes or removes queued jobs.
-pub fn queue(choice: &Queue, settings: &Settings) -> Result<(), Failure> {
-    let (pid, change) = match choice.command {
-        None => (Pid::NONE, Change::Show),
-        Some(QueueCommand::Priority { pid, priority }) => (pid, Change::Priority(priority)),
-        Some(QueueCommand::Remove { pid }) => (pid, Change::Remove),
+pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
+    let (names, change, order) = match &choice.command {
+        None => return show(settings, choice.json).map(|()| 0),
+        Some(QueueCommand::Priority { job, priority }) => (
+            std::slice::from_ref(job),
+            Change::Priority(*priority),
+            Order::Priority(*priority),
+        ),
+        Some(QueueCommand::Remove { jobs }) => (&jobs[..], Change::Remove, Order::Dequeue),
     };
+
+    let (pids, patterns) = JobName::divide(names);
+    let mut status = match patterns.is_empty() {
+        true => 0,
+        false => control::order(settings, &patterns, order)?,
+    };
+    for pid in pids {
+        if let Err(failure) = ask(settings, pid, change) {
+            print_notice(&failure);
+            status = failure.code;
+        }
+    }
+    Ok(status)
+}
+
+fn ask(settings: &Settings, pid: Pid, change: Change) -> Result<Vec<Queued>, Failure> {
     let queues = agents::collect(&settings.runtime(), |agent| client::queue(agent, pid, change))?;
     if queues.is_empty() {
         bail!("process {pid} is not queued (see `afield queue`)");
     }
-    if choice.command.is_none() {
-        list(&queues.concat(), choice.json, object, table)?;
+    Ok(queues.concat())
+}
+
+fn show(settings: &Settings, as_json: bool) -> Result<(), Failure> {
+    let (queued, mut detached) = (
+        ask(settings, Pid::NONE, Change::Show)?,
+        control::open_jobs(settings)?,
+    );
+    detached.retain(Listed::is_queued);
+    detached.sort_by_key(|it| std::cmp::Reverse(it.state().job.priority));
+    if as_json {
+        return output(&json_array(
+            queued
+                .iter()
+                .map(object)
+                .chain(detached.iter().map(control::object)),
+        ));
     }
-    Ok(())
+
+    let row = |job: &Listed| {
+        let (name, node, own) = (job.name.clone(), job.node.name.clone(), &job.state().job);
+        [
+            name,
+            node,
+            own.priority.unwrap_or(0).to_string(),
+            job.time(),
+            own.command.clone(),
+        ]
+    };
+    let own = (!queued.is_empty() || detached.is_empty()).then(|| table(&queued));
+    let others = (!detached.is_empty()).then(|| {
+        align(
+            ["JOB", "NODE", "PRIORITY", "WAITING", "COMMAND"],
+            detached.iter().map(row),
+            2,
+        )
+    });
+    output(&Vec::from_iter(own.into_iter().chain(others)).join("\n"))
 }
 
 fn object(job: &Queued) -> serde_json::Value {

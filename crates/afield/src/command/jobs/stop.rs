@@ -6,7 +6,7 @@
 //! Inside a container it therefore returns at once, and looks for survivors of a restart only on connected nodes. A
 //! renamed project is recognized if its file system has birth times.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::signals;
@@ -14,11 +14,16 @@ use afield_link::contain::{ProjectRoot, TERMINATION_TIME_MAX};
 use afield_link::origin;
 use afield_linux::{Pid, Timer};
 use afield_proto::messages::Recovery;
+use afield_proto::notice::LINE_BREAK;
 use afield_proto::place::NamedNode;
 use afield_proto::reports::Process;
 use afield_proto::{agents, client, print_notice};
+use afield_snapshot::calls::Order;
+use afield_text::counted;
 use afield_undelivered::store::Store;
 
+use crate::cli::JobName;
+use crate::command::detached::control;
 use crate::command::storage::recover;
 use crate::config::Settings;
 use crate::failure::{EXIT_INTERNAL, Failure, about};
@@ -35,8 +40,22 @@ const WAIT_MAX: Timer = Timer::new(
     Duration::from_millis(200),
 );
 
-/// Ends all jobs and daemons in the container of `pid`, or else in the containers of the current project.
-pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
+/// Ends the jobs with these names or pids, or without any those of the current project.
+pub fn stop_all(settings: &Settings, names: &[JobName]) -> Result<u8, Failure> {
+    let (pids, patterns) = JobName::divide(names);
+    let mut status = match (names.is_empty(), patterns.is_empty()) {
+        (true, _) => stop(settings, None)?,
+        (_, true) => 0,
+        (_, false) => control::order(settings, &patterns, Order::Stop)?,
+    };
+    for pid in pids {
+        status = status.max(stop(settings, Some(pid))?);
+    }
+    Ok(status)
+}
+
+/// Ends all jobs and daemons in the container of `pid`, or else in the containers of the current project and in its queue.
+fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
     let runtime = settings.runtime();
     let all = agents::processes(&runtime)?;
     if all.is_empty() && nested::is_contained() {
@@ -53,6 +72,8 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
         }
     };
     let project = project.as_ref();
+    // This comes first, or the queued jobs would take the places of the ended ones.
+    let has_cancelled = project.map_or(Ok(false), |it| cancel_queued(settings, it))?;
     let end = || -> Result<(), Failure> {
         let path = project.map(|root| root.path.as_os_str());
         let request = |agent| client::end_jobs(agent, jobs.iter().copied().collect(), path);
@@ -65,8 +86,11 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
         return end().map(|()| 0);
     }
 
+    project.map_or(Ok(()), |it| {
+        control::mention_unfinished(settings, it.path.as_ref())
+    })?;
     let (nodes, status) = project.map_or(Ok((Vec::new(), 0)), |it| find_orphans(settings, it))?;
-    if jobs.is_empty() && nodes.is_empty() && status == 0 {
+    if jobs.is_empty() && nodes.is_empty() && status == 0 && !has_cancelled {
         return output("the project has no container running, so there is nothing to stop\n").map(|()| 0);
     }
     end()?;
@@ -95,7 +119,21 @@ pub fn stop(settings: &Settings, pid: Option<Pid>) -> Result<u8, Failure> {
     Ok(status)
 }
 
-/// Returns the jobs in the container of `pid`.
+/// Removes the jobs of `project` from the queues, and returns whether there were any.
+fn cancel_queued(settings: &Settings, project: &ProjectRoot) -> Result<bool, Failure> {
+    let cancelled = agents::collect(&settings.runtime(), |agent| {
+        client::cancel_queued(agent, &project.path)
+    })?;
+    if !cancelled.is_empty() {
+        output(&format!(
+            "cancelled {}\n",
+            counted(cancelled.len(), "queued job", "queued jobs")
+        ))?;
+    }
+    Ok(!cancelled.is_empty())
+}
+
+/// Returns the jobs in the container of `pid`, and tells the user of those that `pid` does not name.
 fn beside(pid: Pid, all: &[Process], settings: &Settings) -> Result<BTreeSet<Pid>, Failure> {
     let is_named = |process: &&Process| process.is_contained && [process.pid, process.job].contains(&pid);
     let named = all.iter().find(is_named).ok_or_else(|| {
@@ -111,12 +149,18 @@ fn beside(pid: Pid, all: &[Process], settings: &Settings) -> Result<BTreeSet<Pid
     })?;
 
     let shares = |other: &&Process| other.container.is_some() && other.container == named.container;
-    Ok(all
-        .iter()
-        .filter(shares)
-        .chain([named])
-        .map(|process| process.job)
-        .collect())
+    let mut others = BTreeMap::from_iter(all.iter().filter(shares).map(|process| (process.job, process)));
+    others.remove(&named.job);
+
+    if !others.is_empty() {
+        let lines = (others.values()).map(|it| format!("{LINE_BREAK}  {} {:.100}", it.pid, it.command));
+        print_notice(format!(
+            "also ending {} in the container of {pid}; to end only one job, use `kill PID`{}",
+            counted(others.len(), "other job", "other jobs"),
+            String::from_iter(lines)
+        ));
+    }
+    Ok(others.into_keys().chain([named.job]).collect())
 }
 
 fn current_project(settings: &Settings) -> Result<ProjectRoot, Failure> {

@@ -3,6 +3,7 @@
 use afield_dial::trust::{self, TrustedNodes};
 
 use super::save::unknown;
+use crate::command::detached;
 use crate::command::storage::cache;
 use crate::config::{Settings, Source, edit};
 use crate::contact::disconnect;
@@ -18,6 +19,7 @@ pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failu
     let was_default = settings.on.value == name && matches!(settings.on.source, Source::File(_));
     // A configured node without a trusted key has no session.
     let places = settings.places(&[name.to_owned()]).unwrap_or_default();
+    detached::storage::check_removal(settings, &places)?;
     if purges {
         cache::purge(settings, &places)
             .map_err(|why| failure!("{why}; the node stays saved, unless you omit --purge"))?;
@@ -27,6 +29,8 @@ pub fn remove(name: &str, purges: bool, settings: &Settings) -> Result<(), Failu
         true => Ok(()),
         false => cache::clear_for_removal(settings, &places),
     };
+
+    detached::storage::disconnect(settings, &places, true)?;
 
     // The key goes first, because the table may hold a restriction.
     if is_trusted && trust::remove(trusted, name)? {

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use afield_linux::Pid;
 use afield_proto::activity::location;
-use afield_proto::reports::Explained;
+use afield_proto::reports::{Explained, SlowCommand};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::{bytes, json_document, span};
-use afield_proto::trips::{Cause, Count, Line, Paths};
+use afield_proto::trips::{Cause, Count, Line, PathLine, Paths};
 use afield_proto::{agents, client};
 use afield_text::{counted, printable};
 use serde_json::json;
 
+use super::downloads;
 use crate::events::{self, Event};
 use crate::failure::Failure;
 
@@ -53,6 +54,26 @@ pub fn report(runtime: &RuntimeDir, pid: Pid, as_json: bool) -> Result<String, F
         true => json_document(object),
         false if history.is_empty() => text,
         false => format!("{text}\n{}", events::table(&history)),
+    })
+}
+
+/// Reports on the last command that has often waited in the `afield shell` with this `pid`.
+pub fn last_slow(runtime: &RuntimeDir, pid: Pid, as_json: bool) -> Result<String, Failure> {
+    let Some(explained) = client::explain(&agents::of_pid(runtime, pid), pid)? else {
+        bail!("cannot find this shell's agent: run `afield explain {pid}` at home");
+    };
+    Ok(match (&explained.last_slow, as_json) {
+        (slow, true) => {
+            json_document(json!({"pid": pid, "last_slow_command": slow.as_ref().map(slow_object)}))
+        }
+        (Some(slow), false) => {
+            let heading = format!("{}\ntook {}\n", printable(&slow.command), span(slow.time));
+            let details = details(("The command", &slow.all), &slow.paths, explained.round_trip);
+            heading + &details + &meanings(&slow.all)
+        }
+        (None, false) => format!(
+            "No command in this shell has waited for home more than a few times. `afield explain {pid}` reports on the whole shell.\n"
+        ),
     })
 }
 
@@ -139,16 +160,34 @@ fn object(explained: &Explained) -> serde_json::Value {
             "for_call": moved.for_call,
             "waited": moved.loss.map(|loss| json!({"trips": loss.trips, "seconds": loss.time.as_secs_f64()})),
         })).collect::<Vec<_>>(),
+        "downloads": explained.downloads.iter().map(downloads::object).collect::<Vec<_>>(),
         "process": explained.own.as_deref().map(totals),
         "all": totals(&explained.all),
-        "paths": explained.paths.lines().into_iter().map(|line| json!({
+        "paths": paths_object(&explained.paths),
+        "last_slow_command": explained.last_slow.as_ref().map(slow_object),
+    })
+}
+
+fn slow_object(slow: &SlowCommand) -> serde_json::Value {
+    json!({
+        "command": slow.command,
+        "seconds": slow.time.as_secs_f64(),
+        "all": totals(&slow.all),
+        "paths": paths_object(&slow.paths),
+    })
+}
+
+fn paths_object(paths: &Paths) -> serde_json::Value {
+    let object = |line: PathLine| {
+        json!({
             "path": line.path,
             "tree": line.is_tree,
             "trips": line.count.trips,
             "bytes": line.count.bytes,
             "operations": serde_json::Value::from_iter(line.operations),
-        })).collect::<Vec<_>>(),
-    })
+        })
+    };
+    paths.lines().into_iter().map(object).collect()
 }
 
 fn text(explained: &Explained) -> String {
@@ -177,22 +216,36 @@ fn text(explained: &Explained) -> String {
     if let Some(own) = explained.own.as_ref().filter(|own| **own != explained.all) {
         text += &format!("\nThis process {}", waits(own));
     }
-    text += &format!("\nThe job {}", waits(&explained.all));
-    path_table(&mut text, explained.paths.clone());
-    let all = sum(&explained.all).trips;
-    if let Some(trip) = explained.round_trip.filter(|_| all > 0) {
+    text += &details(
+        ("The job", &explained.all),
+        &explained.paths,
+        explained.round_trip,
+    );
+    text + &downloads::text(&explained.downloads) + &meanings(&explained.all)
+}
+
+/// Returns the tables of the waits of `subject`, and the time that those add up to.
+fn details((subject, lines): (&str, &[Line]), paths: &Paths, round_trip: Option<Duration>) -> String {
+    let mut text = format!("\n{subject} {}", waits(lines));
+    path_table(&mut text, paths.clone());
+    let all = sum(lines).trips;
+    if let Some(trip) = round_trip.filter(|_| all > 0) {
         text += &format!(
             "\nEach wait takes a round trip, now {}. One after the other, they add up to {}.\n",
             span(trip),
             span(trip.mul_f64(all as f64))
         );
     }
-    for cause in Cause::ALL {
-        if sum(of(&explained.all, cause)).trips > 0 {
-            text += &format!("\nA \"{}\" means:\n  {}\n", name(cause), meaning(cause));
-        }
-    }
     text
+}
+
+fn meanings(lines: &[Line]) -> String {
+    let causes = Cause::ALL
+        .into_iter()
+        .filter(|cause| sum(of(lines, *cause)).trips > 0);
+    causes
+        .map(|cause| format!("\nA \"{}\" means:\n  {}\n", name(cause), meaning(cause)))
+        .collect()
 }
 
 /// Says where the process runs, and for how long its job has run.
@@ -290,6 +343,8 @@ mod tests {
     fn explained() -> Explained {
         Explained {
             pinned: None,
+            downloads: Vec::new(),
+            last_slow: None,
             pid: Pid::new(12),
             job: Pid::new(10),
             command: "cc1\nx.c".to_owned(),

@@ -1,5 +1,6 @@
 //! The commands that report on jobs.
 
+mod downloads;
 pub mod explain;
 pub mod links;
 pub mod log;

@@ -11,20 +11,25 @@ use afield_undelivered::store::Store;
 use serde_json::json;
 
 use super::explain::key;
+use crate::command::detached::control;
 use crate::command::storage::recover;
 use crate::config::Settings;
+use crate::detached::{HEADINGS, Listed};
 use crate::failure::Failure;
-use crate::output::{clock, json_array, output, since};
+use crate::output::{align, clock, json_array, output, since};
 
-/// Lists the processes that run on nodes.
+/// Lists the processes that run on nodes, and the detached jobs.
 pub fn ps(settings: &Settings, as_json: bool) -> Result<(), Failure> {
     let mut processes = agents::processes_with_members(&settings.runtime())?;
     processes.extend(recover::orphans(settings));
     // The line above has reported any error.
     let sessions = Store::new(&settings.store()).orphans().unwrap_or_default();
 
+    let detached = control::open_jobs(settings)?;
+
     let text = if as_json {
-        json_array(processes.iter().map(|it| object(it, wait_of(it, &sessions))))
+        let own = processes.iter().map(|it| object(it, wait_of(it, &sessions)));
+        json_array(own.chain(detached.iter().map(control::object)))
     } else {
         for process in &mut processes {
             if let Some(wait) = wait_of(process, &sessions) {
@@ -35,11 +40,21 @@ pub fn ps(settings: &Settings, as_json: bool) -> Result<(), Failure> {
         // Only a terminal has a size.
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         let columns = size.map(|size| usize::from(size.ws_col));
-        table(&processes, columns.filter(|columns| *columns > 0))
+        let columns = columns.filter(|columns| *columns > 0);
+        let own = (!processes.is_empty() || detached.is_empty()).then(|| table(&processes, columns));
+        let others = (!detached.is_empty()).then(|| {
+            let cut = |line: &str| String::from_iter(line.chars().take(columns.unwrap_or(usize::MAX))) + "\n";
+            align(HEADINGS, detached.iter().map(Listed::row), 3)
+                .lines()
+                .map(cut)
+                .collect()
+        });
+        Vec::from_iter(own.into_iter().chain(others)).join("\n")
     };
     output(&text)?;
 
     recover::announce(settings);
+    recover::suggest_nodes(settings);
     if !as_json && processes.iter().any(|process| process.state == State::Orphaned) {
         afield_proto::print_notice(
             "an orphaned job has no process here, so do not `kill` its pid: use `afield recover --end PID`",

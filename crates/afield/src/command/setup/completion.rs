@@ -96,6 +96,8 @@ enum Kind {
     Node,
     SavedNode,
     Job,
+    Detached,
+    AnyJob,
     /// A word of the command that begins at this index.
     Command(usize),
 }
@@ -119,6 +121,12 @@ pub fn main(words: &[OsString]) -> Result<u8, Failure> {
     let candidates = match kind {
         Kind::Command(start) => return output(&format!("{start}\n")).map(|()| IN_COMMAND),
         Kind::Job => jobs(&Settings::load(&options)?)?,
+        Kind::Detached => detached_jobs(&Settings::load(&options)?)?,
+        Kind::AnyJob => [jobs, detached_jobs]
+            .map(|list| list(&Settings::load(&options)?))
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?
+            .concat(),
         Kind::Node | Kind::SavedNode => nodes(&Settings::load(&options)?, kind == Kind::Node)?,
     };
 
@@ -224,6 +232,8 @@ fn kind_of(command: &Command, argument: &Arg) -> Option<Kind> {
         "NODE" | "NODE,..." => Some(Kind::SavedNode),
         "NAME" if edits_node => Some(Kind::SavedNode),
         "PID" | "PID|PROGRAM" => Some(Kind::Job),
+        "JOB" if command.get_name() != "run" => Some(Kind::Detached),
+        "JOB|PID" => Some(Kind::AnyJob),
         _ => None,
     }
 }
@@ -250,6 +260,15 @@ fn nodes(settings: &Settings, with_built_in: bool) -> Result<Vec<(String, String
         nodes.extend(names.map(|name| (name.to_owned(), "built in".to_owned())));
     }
     Ok(nodes)
+}
+
+/// Returns the names of detached jobs, each with a description. Asks no node.
+fn detached_jobs(settings: &Settings) -> Result<Vec<(String, String)>, Failure> {
+    let jobs = crate::detached::list(settings, None)?.into_iter();
+    let usable = jobs.filter(|it| crate::cli::detach::name(&it.name).is_ok());
+    Ok(usable
+        .map(|it| (it.name.clone(), format!("{} on {}", it.condition(), it.node.name)))
+        .collect())
 }
 
 /// Returns the pids of processes on nodes and of jobs at home, each with a description. Starts no agent.
@@ -282,7 +301,7 @@ mod tests {
             ("run --retry = 2 --on = b", Some((Kind::Node, "b"))),
             ("move --tree ", Some((Kind::Job, ""))),
             ("move 4711 ", Some((Kind::Node, ""))),
-            ("queue priority 4", Some((Kind::Job, "4"))),
+            ("queue priority 4", Some((Kind::AnyJob, "4"))),
             ("explain ", Some((Kind::Job, ""))),
             ("nodes a ", Some((Kind::SavedNode, ""))),
             ("doctor ", Some((Kind::SavedNode, ""))),

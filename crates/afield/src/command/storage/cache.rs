@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::volumes;
 use crate::apparmor;
+use crate::command::detached;
 use crate::config::{Settings, Source, node_storage};
 use crate::contact::task::run_task;
 use crate::contact::{self, Agent, Need};
@@ -68,7 +69,9 @@ pub fn clear_for_removal(settings: &Settings, nodes: &[NamedNode]) -> Result<(),
 }
 
 fn clear_one(settings: &Settings, node: &NamedNode) -> Result<(), Failure> {
-    let freed = ask(settings, node, StorageRequest::Clear)?;
+    let snapshots = detached::storage::clear(settings, node)?;
+    let mut freed = ask(settings, node, StorageRequest::Clear)?;
+    freed.cache += snapshots;
     // A lent node may have the copies in its sessions' memory.
     if matches!(node.place, Place::Tcp { .. }) {
         contact::disconnect(settings, std::slice::from_ref(node))?;
@@ -147,6 +150,7 @@ pub fn purge(settings: &Settings, nodes: &[NamedNode]) -> Result<(), Failure> {
         }
     }
 
+    detached::storage::disconnect(settings, nodes, false)?;
     let home = Identity::load_or_make(&settings.key())?.fingerprint();
     Agent::of(settings).log_in(nodes, Need::Required)?;
     for node in nodes {
@@ -175,7 +179,9 @@ pub fn purge(settings: &Settings, nodes: &[NamedNode]) -> Result<(), Failure> {
         let kept = match report {
             Some(Purged::Done { kept }) => kept,
             Some(Purged::HasVolumes {}) => {
-                return Err(failed("it still has volumes or undelivered writes".to_owned()));
+                return Err(failed(
+                    "it still has volumes, detached jobs or undelivered writes".to_owned(),
+                ));
             }
             // The program and its keys belong to the owner of a node by invitation.
             None => {
@@ -206,6 +212,9 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<(), Failure> {
     let volumes = Volumes::new(&settings.volumes_directory.value, Some(home));
     if undelivered.list().map_err(at(undelivered.path()))?.has_work()
         || !volumes.is_empty().map_err(Failure::internal)?
+        || !afield_detached::Store::beside(&volumes)
+            .purge()
+            .map_err(Failure::internal)?
     {
         return report(Purged::HasVolumes {});
     }

@@ -6,12 +6,14 @@ use afield_content_cache::{StoreError, tree};
 use afield_daemon::{bridge, stored};
 use afield_link::resources::{StorageRequest, Stored};
 use afield_proto::text::bytes;
+use afield_snapshot::calls::Usage;
 use afield_text::shown_path;
 use afield_undelivered::snapshots::Snapshots;
 use afield_undelivered::stale_reads::StaleReads;
 use serde_json::json;
 
 use super::cache;
+use crate::command::detached;
 use crate::config::{PathBase, Settings, absolute, node_storage};
 use crate::contact;
 use crate::failure::Failure;
@@ -40,7 +42,10 @@ pub fn show(names: &[String], is_json: bool, settings: &Settings) -> Result<u8, 
         code = code.max(contact::for_each(name, |name| {
             for node in settings.places(&[name.to_owned()])? {
                 let stored = cache::ask(settings, &node, StorageRequest::Measure)?;
-                report(Some(&node.name), on_node(&node.name, &stored))?;
+                report(
+                    Some(&node.name),
+                    on_node(&node.name, &stored, detached::storage::measure(settings, &node)?),
+                )?;
             }
             Ok(())
         })?);
@@ -67,13 +72,15 @@ fn table(node: Option<&str>, rows: Vec<Row>) -> String {
 }
 
 #[rustfmt::skip]
-fn on_node(name: &str, stored: &Stored) -> Vec<Row> {
+fn on_node(name: &str, stored: &Stored, detached: Usage) -> Vec<Row> {
     vec![
         ("cache", "cache of your files", stored.cache, format!("afield node clear {name}")),
         ("copies", "copies of temporary files", stored.copies, format!("afield node clear {name}")),
         ("temporary", "running jobs' temporary files", stored.temporary, "end the jobs (see `afield ps`)".to_owned()),
         ("projects", "projects' temporary files", stored.projects, format!("afield stop, then afield node clear {name}")),
         ("volumes", "volumes", stored.volumes, format!("afield node volumes {name} --remove DIR")),
+        ("detached", "detached jobs' changes and output", detached.layers, format!("afield attach JOB, afield changes --job JOB --discard, then afield node clear {name}")),
+        ("snapshots", "snapshots for detached jobs", detached.blobs, format!("afield node clear {name}")),
         ("undelivered", "undelivered writes", stored.undelivered, format!("afield recover --on {name}")),
         ("program", "afield and its logs", stored.program, format!("afield node remove --purge {name}")),
     ]
@@ -146,6 +153,7 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
         ("replaced", "data that restores replaced", replaced, format!("delete all but {} in {}", others.join(", "), shown_path(&removed))),
         ("restricted", "caches of restricted jobs", all(&restricted)?, delete(&restricted, idle)),
         ("records", "records that speed up jobs", records, format!("delete {}{idle}", joined(&files))),
+        ("detached", "records of detached jobs", all(crate::detached::records(settings).path())?, "afield node clear NODE".to_owned()),
         ("bench", "projects of `afield bench`", all(&bench)?, delete(&bench, "")),
         ("log", "the agent's log", logged.bytes, delete(&log, " after `afield agent stop`")),
         ("cache", "as a node: cache", all(&contents)?, "at each home: afield node clear NODE".to_owned()),

@@ -150,6 +150,22 @@ pub fn announce(settings: &Settings) {
         .for_each(print_notice);
 }
 
+/// Names the nodes that may have jobs from before a restart, and that have not been asked since.
+///
+/// It does not ask them. That could need a password, and ends the jobs that cannot continue.
+pub fn suggest_nodes(settings: &Settings) {
+    // `orphans` reports an unusable store.
+    let names = Store::new(&settings.store()).nodes_to_ask().unwrap_or_default();
+    for name in names {
+        if settings.places(std::slice::from_ref(&name)).is_ok() {
+            print_notice(format!(
+                "jobs from before a restart may still run on node {name}: `afield recover --on {name}` asks it, and \
+                 `afield ps` then lists them"
+            ));
+        }
+    }
+}
+
 /// Returns the jobs that have outlived an agent of this machine, as of the last contact with their nodes.
 pub fn orphans(settings: &Settings) -> Vec<Process> {
     let store = Store::new(&settings.store());
@@ -224,7 +240,7 @@ fn jobs(all: &[Saved]) -> impl Iterator<Item = (String, &[Saved])> {
                 Some(Outcome::Killed(signal)) => format!("killed by signal {signal}"),
                 None => "outcome unknown".to_owned(),
             };
-            let heading = match job.pid {
+            let mut heading = match job.pid {
                 Pid::NONE => format!("stores to mapped files on {node}, {outcome}\n"),
                 pid => format!(
                     "job {pid} on {node}, started {} ago, {outcome}: {}\n",
@@ -232,6 +248,9 @@ fn jobs(all: &[Saved]) -> impl Iterator<Item = (String, &[Saved])> {
                     printable(&job.command)
                 ),
             };
+            if let Some(cause) = &files[0].cause {
+                heading += &format!("the node has ended it, because {}\n", printable(cause));
+            }
             (heading, files)
         })
 }
@@ -322,6 +341,7 @@ impl<'a> Report<'a> {
             "outcome": outcome,
             "status": status,
             "signal": signal,
+            "cause": saved.cause,
             "unfinished": progress.map(|it| it != Progress::Closed),
             "partial": self.is_partial(saved),
         });

@@ -8,7 +8,7 @@ use crate::project::{Approved, FileState, ProjectFile};
 
 const NODES: &str = "[node.big]\naddress = 'ssh://big'\n[node.small]\naddress = 'ssh://small'\n";
 const FILE: &str = "contain = 'project'\nvolumes = ['target']\nown = ['lib']\nhome_ports = [5432]";
-const FACTS: [&str; 7] = [
+const FACTS: [&str; 8] = [
     "unapproved",
     "changed",
     "missing",
@@ -16,6 +16,7 @@ const FACTS: [&str; 7] = [
     "down",
     "built",
     "logged",
+    "networked",
 ];
 
 /// Plans `afield run WORDS true` in a project, and returns the notices and the plan or error as text. `@` is the project's
@@ -63,8 +64,12 @@ fn outline(words: &str) -> String {
         program: facts.contains(&"built").then(|| root.join("target/app")),
         outputs: Vec::from_iter(facts.contains(&"logged").then(|| root.join("log"))),
         temporary: None,
+        gpu_selection: None,
         project: (is_approved && !run.no_project).then(|| Approved {
-            file: file(FILE),
+            file: match facts.contains(&"networked") {
+                true => file("node_network = true"),
+                false => file(FILE),
+            },
             are_options_known: !facts.contains(&"unrecorded"),
             state,
         }),
@@ -94,6 +99,12 @@ fn describe(plan: &Plan) -> String {
             .node_volume
             .iter()
             .map(|it| format!("volume {}", it.display())),
+    );
+    words.extend(
+        plan.needs
+            .options
+            .node_network
+            .then(|| "node's network".to_owned()),
     );
     words.extend(plan.own.iter().map(|it| format!("own {}", it.display())));
     plan.absence
@@ -126,6 +137,8 @@ fn arguments_settings_and_the_project_make_one_plan() {
         ("AFIELD_SPREAD=1", "ignored because of --spread; … | on embedded"),
         ("--on big --read-only @", "volume `target` is left out, … | on big, shared, port 5432, own @/lib"),
         ("--on big --no-network", "the ports are left out: … | on big, shared, volume @/target, own @/lib"),
+        ("--on big networked", "on big, node's network"),
+        ("--on big networked --no-network", "`node_network` is left out: … | on big"),
         ("--on any", "the volumes are left out: … | on any, picked, shared, port 5432, own @/lib"),
         ("--on any --no-project --priority 3", "on any, queued 3"),
         ("--on any --no-project --queue --checkpoint-every 1m", "on any, picked, queued 0"),

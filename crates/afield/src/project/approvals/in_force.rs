@@ -1,7 +1,7 @@
 //! Finds the approved options that apply in a directory.
 //!
 //! A job without the project's volumes would see home's old build. So the last approved options apply until others are approved or
-//! revoked, whatever has become of the file. A changed file can only take something away: its ports and its entries of `own`.
+//! revoked, whatever has become of the file. A changed file can only take something away: its ports, and its entries of `own` and `download`.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -53,6 +53,27 @@ fn in_force(root: &Path, list: &Path) -> (String, Result<Project, String>) {
 }
 
 #[test]
+fn a_name_may_be_looked_up_only_while_it_is_both_approved_and_listed() {
+    let top = tempfile::tempdir().unwrap();
+    let (root, list) = (top.path(), &top.path().join("afield").join(APPROVALS));
+    let file = write(root, "download = ['Big_Lib', 'torch']");
+    Approvals::change_in(list, |list| list.approve(&file)).unwrap();
+
+    for (names, state, expected) in [
+        ("'torch', 'big.lib'", "is approved", "big-lib torch"),
+        ("'torch', 'private'", "has changed", "torch"),
+    ] {
+        write(root, &format!("download = [{names}]"));
+        let (found, project) = in_force(root, list);
+        assert_eq!(found, state);
+        assert_eq!(
+            Vec::from_iter(project.unwrap().download_names()).join(" "),
+            expected
+        );
+    }
+}
+
+#[test]
 fn a_changed_file_can_only_end_grants() {
     const APPROVED: &str = "contain = true\nvolumes = ['a', 'b']\ncopy = ['a', '!a/x']\nown = ['.']\npublish = [1, 'auto']\nhome_ports = [2]";
     const ALL: &str = "`.` in `own`, `1` in `publish`, `2` in `home_ports`, `auto` in `publish`";

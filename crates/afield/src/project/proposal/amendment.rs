@@ -5,7 +5,7 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{CONTAIN, List, Proposal, objection_to_root};
+use super::{CONTAIN, List, Proposal, gpus, objection_to_root};
 use crate::config::spelling::fold_case;
 use crate::project::{Project, ProjectFile};
 
@@ -39,15 +39,20 @@ fn amended(root: &Path, mut text: String, project: &Project) -> Option<(String, 
         text.push('\n');
     }
 
-    // `contain = false` is the user's choice.
+    // `contain = false` or `gpus = 0` is the user's choice.
     let mut additions = String::new();
     if !table_of(&text)?.contains_key("contain") {
         additions += CONTAIN;
         text += CONTAIN;
     }
+    if !table_of(&text)?.contains_key("gpus") {
+        let key = gpus::propose(root);
+        additions += key;
+        text += key;
+    }
 
     let proposal = Proposal::new(root, project);
-    for list in [proposal.volumes, proposal.copy, proposal.own] {
+    for list in [proposal.volumes, proposal.copy, proposal.own, proposal.download] {
         additions += &list.text();
         text = match table_of(&text)?.get(list.key) {
             _ if list.lines.is_empty() => continue,

@@ -1,6 +1,8 @@
-//! Finds the files that cargo and Gradle lock in every build, for the key `own`.
+//! Finds the files that cargo, Gradle and pre-commit lock in every run, for the key `own`.
 //!
 //! A build directory's locks are in its volume. `Cargo.lock` is a source file, which must not get a lease.
+//!
+//! Package stores are left out. An installer at home that adds the same package claims the same names, which would end the job.
 
 use std::path::Path;
 
@@ -34,6 +36,14 @@ pub(super) fn of_project(root: &Path) -> Vec<Entry> {
     }
     if has_any(root, &GRADLE) {
         entries.extend(of_gradle(root).into_iter().map(|path| (path, "Gradle's locks")));
+    }
+    if has_any(root, &[".pre-commit-config.yaml"]) {
+        let directory = match path_variable("PRE_COMMIT_HOME") {
+            Some(_) => tool_directory("PRE_COMMIT_HOME", "~/.cache/pre-commit"),
+            None => tool_directory("XDG_CACHE_HOME", "~/.cache").map(|caches| caches + "/pre-commit"),
+        };
+        let paths = below(directory, &["db.db"]);
+        entries.extend(paths.into_iter().map(|path| (path, "pre-commit's database")));
     }
     entries
 }

@@ -6,7 +6,9 @@
 mod amendment;
 mod build_trees;
 mod cargo;
+mod downloads;
 mod editor_outputs;
+mod gpus;
 mod lock_files;
 mod makefile;
 mod mypy;
@@ -72,6 +74,13 @@ const OWN: &str = "
 # without waiting. Its locks still exclude every other program.
 ";
 
+const NODE_NETWORK: &str = "
+# Let jobs connect to other machines from the node instead of through this
+# one, which speeds up downloads. Servers then see the node's address, and
+# jobs cannot reach what only this machine can, such as hosts on its VPN.
+# node_network = true
+";
+
 const PORTS: &str = "
 # Make these ports of a job's servers, or \"auto\" for all, reachable at
 # localhost on this machine. Other local users can connect to them too.
@@ -122,6 +131,9 @@ struct Proposal {
     omissions: String,
     copy: List,
     own: List,
+    download: List,
+    /// A comment with the names that are not in `download`, because they may be private.
+    withheld: String,
 }
 
 impl Proposal {
@@ -139,7 +151,10 @@ impl Proposal {
         own.extend(lock_files::of_project(root));
         own.retain(|(entry, _)| !owned.contains(&path_of(root, entry.as_ref(), &base)));
 
+        let (download, withheld) = downloads::propose(root, present, &path_variable);
         Self {
+            download,
+            withheld,
             volumes: List::new("volumes", VOLUMES, &volumes),
             omissions,
             copy,
@@ -181,13 +196,26 @@ pub fn objection_to_root(root: &Path) -> Option<&'static str> {
 
 /// Returns those of a project's `volumes` in which one of its tools keeps outputs.
 pub fn build_directories<'a>(root: &Path, volumes: &'a [PathBuf]) -> Vec<&'a Path> {
-    let outputs = Vec::from_iter(outputs::find(root).iter().map(|output| target_of(&output.path)));
+    let outputs = output_directories(root);
     let is_build = |volume: &&Path| {
         outputs
             .iter()
             .any(|it| it.starts_with(volume) || volume.starts_with(it))
     };
     volumes.iter().map(PathBuf::as_path).filter(is_build).collect()
+}
+
+/// Returns the directories in which the tools of the project at `root` keep their builds.
+pub fn output_directories(root: &Path) -> Vec<PathBuf> {
+    outputs::find(root)
+        .iter()
+        .map(|output| target_of(&output.path))
+        .collect()
+}
+
+/// Returns the Python and conda environments in `root`, or else the active one.
+pub fn environments(root: &Path) -> Vec<PathBuf> {
+    downloads::environments(root, &path_variable)
 }
 
 /// Returns whether cargo would create `directory` for a project's outputs.
@@ -203,9 +231,12 @@ pub fn propose(root: &Path) -> String {
     [
         HEAD,
         CONTAIN,
+        gpus::propose(root),
         if volumes.is_empty() { NO_VOLUMES } else { &volumes },
         &proposal.copy.text(),
         &proposal.own.text(),
+        &(proposal.download.text() + &proposal.withheld),
+        NODE_NETWORK,
         PORTS,
     ]
     .concat()

@@ -65,6 +65,31 @@ const CMAKE: &str = "CMakeCache.txt=CMAKE_HOME_DIRECTORY:INTERNAL=@";
 const MESON: &str = r#"meson-private/x meson-info/meson-info.json={"directories":{"source":"@"}}"#;
 
 #[test]
+fn an_environment_with_cuda_or_rocm_gets_gpus() {
+    let wheel = |name| format!(".venv/pyvenv.cfg .venv/lib/python3.14/site-packages/{name}.dist-info/RECORD");
+    let conda = |name| format!(".pixi/envs/default/conda-meta/{name}.json");
+    for (files, expected) in [
+        (wheel("nvidia_cuda_runtime-13.0.96"), true),
+        (wheel("torch-2.11.0+rocm7.2"), true),
+        (conda("cuda-cudart-13.0.96-hecca717_0"), true),
+        (wheel("torch-2.11.0+cpu"), false),
+        (wheel("nvidia_nccl_cu12-2.28.9"), false),
+        (conda("numpy-2.5.2-py314h2b28147_0"), false),
+    ] {
+        let files = Files::new(&files);
+        let project = files.file(files.proposal().0).parse().unwrap();
+        assert_eq!(project.gpus.0.is_some(), expected, "{:?}", files.root);
+
+        let adds_key = |text: &str| {
+            let file = files.file(text);
+            let amendment = Amendment::of(&file, &file.parse().unwrap()).unwrap();
+            amendment.additions.contains("gpus = ")
+        };
+        assert_eq!((adds_key(""), adds_key("gpus = 0")), (expected, false));
+    }
+}
+
+#[test]
 fn own_names_gradles_lock_files() {
     let wrapper = "gradle/wrapper/gradle-wrapper.properties=distributionUrl=/gradle-8.5-bin.zip";
     let (text, _) = proposal(&format!("build.gradle {wrapper}"));
@@ -451,4 +476,52 @@ fn an_amendment_keeps_every_character_and_entry() {
             "{text}"
         );
     });
+}
+
+#[test]
+fn large_distributions_without_an_address_are_proposed_unless_they_may_be_private() {
+    let files = Files::new(".venv/pyvenv.cfg wheels/In_House-1.tar.gz");
+    let site = ".venv/lib/python3.14/site-packages";
+    let sizes = [
+        ("Big_Lib", 9),
+        ("small", 1),
+        ("huge", 90),
+        ("pip", 9),
+        ("editable", 9),
+        ("in_house", 9),
+        ("locked", 9),
+    ];
+    for (name, megabytes) in sizes {
+        let record = format!("{name}.so,sha256=a,{megabytes}000000\n");
+        files.write(&format!("{site}/{name}-1.dist-info/RECORD"), &record);
+        files.write(&format!("{site}/{name}-1.dist-info/WHEEL"), "Tag: py3-none-any\n");
+    }
+    files.write(
+        &format!("{site}/editable-1.dist-info/direct_url.json"),
+        r#"{"url": "file:///a"}"#,
+    );
+    let wheel = "https://files.pythonhosted.org/locked-1-py3-none-any.whl";
+    files.write(
+        "pylock.toml",
+        &format!("[[packages]]\nname = 'locked'\nwheels = [{{ url = '{wheel}' }}]"),
+    );
+    files.write(
+        "requirements.txt",
+        "-f wheels\n--extra-index-url https://download.pytorch.org/whl/cpu\n",
+    );
+
+    // The list is a comment if this machine's own settings name a mirror.
+    let proposed = |present: &str, variables: &[(&str, &str)]| {
+        let present = files.file(present).parse().unwrap();
+        let (list, comment) = downloads::propose(&files.root, &present, &environment(variables));
+        let text = list.text() + &comment;
+        assert!(text.contains("pypi.org"));
+        let names = Vec::from_iter(text.split('"').skip(1).step_by(2)).join(" ");
+        (names, files.file(text).parse().unwrap().download_names())
+    };
+    assert_eq!(proposed("", &[]).0, "huge big-lib");
+    assert_eq!(proposed("download = ['Big.Lib']", &[]).0, "huge");
+    let private = [("PIP_EXTRA_INDEX_URL", "https://corp.example/simple")];
+    assert_eq!(proposed("", &private), ("huge big-lib".to_owned(), [].into()));
+    files.proposal();
 }

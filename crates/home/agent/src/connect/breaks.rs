@@ -27,7 +27,7 @@ impl Connections {
     pub(super) fn rest_time(&self, place: &Place, view: &View) -> Option<Duration> {
         let is_own = matches!(place, Place::Ssh(..))
             && !view.has_layers()
-            && view.devices.is_empty()
+            && !view.devices.is_required()
             && view.resources.directories.iter().all(|it| it.source.is_none());
 
         // An idle time that the user has set ends the session by ending the agent.

@@ -100,7 +100,7 @@ impl Instances {
         }
 
         let mut reservation = self.hold(&request.place)?;
-        if !request.view.devices.is_empty() {
+        if request.view.devices.is_required() {
             reservation.is_allocating = true;
             self.allocating.lock().push(reservation.shell.clone());
             self.release_allocations(sessions);

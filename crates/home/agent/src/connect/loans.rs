@@ -1,7 +1,7 @@
 //! Keeps the sessions of jobs that use a node's devices, directories or network, so that later jobs start warm.
 //!
 //! An idle session returns its *loan*, which frees the devices for other jobs and lets the volumes be removed. The next
-//! job renews the loan, or gets a new session if either side has changed since the sandbox was built. Jobs with devices
+//! job renews the loan, or gets a new session if either side has changed since the sandbox was built. Jobs that require devices
 //! use a session one at a time, because each may get other GPUs. Contained jobs [replace its volumes](super::volumes).
 
 use std::collections::HashSet;

@@ -67,6 +67,7 @@ impl Connections {
                 of.caches,
                 of.caches_shared,
                 of.prefetch_policy,
+                of.download_hosts.clone(),
             )
         };
         if per_session(&old) != per_session(&new) {

@@ -377,6 +377,7 @@ impl Connections {
             runtime: self.options.runtime.clone(),
             coherence: self.coherence(),
             budget: self.configuration.current().prefetch_policy,
+            download_hosts: self.configuration.current().download_hosts.clone(),
             journal: Arc::clone(&self.journal),
             sessions: Arc::downgrade(&self.sessions),
         };

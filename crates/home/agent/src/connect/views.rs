@@ -270,7 +270,7 @@ impl Connections {
 
 /// Returns whether a session closes with its job. A launcher's devices stay allocated for as long as its node runs.
 pub(super) fn is_single_use(place: &Place, view: &View) -> bool {
-    ends_with_job(view) || matches!(place, Place::Shell(_)) && !view.devices.is_empty()
+    ends_with_job(view) || matches!(place, Place::Shell(_)) && view.devices.is_required()
 }
 
 /// Keeps the plaintext and keys of a job with `--encrypt` out of core dumps: those of its guests, its deputies,

@@ -71,7 +71,7 @@ pub(crate) fn renew_recorded_except(
 
 /// Renews the `stale` files, and those that were modified after them among the tracked and the `edited` files, unless one `is_result` of the job.
 /// Returns them all. They get times after `latest`, which a node whose clock is ahead may have given its outputs.
-pub(crate) fn renew(
+pub fn renew(
     stale: &BTreeSet<PathBuf>,
     edited: Vec<PathBuf>,
     latest: SystemTime,

@@ -21,6 +21,7 @@ use afield_dial::nodes::NodeError;
 use afield_home_sys::thread::spawn;
 use afield_hub::CoordinationUsage;
 use afield_jobs::{Freezer, JobQueue};
+use afield_link::contain::ProjectRoot;
 use afield_link::shortcuts::Shortcut;
 use afield_link::wire;
 use afield_linux::Pid;
@@ -37,6 +38,7 @@ use afield_view::View;
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
 use crate::migration::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
+use crate::placement::choice::Choices;
 use crate::process::advice::Adviser;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
@@ -76,6 +78,7 @@ pub(crate) struct Listener {
     pub stop_clients: Mutex<Vec<UnixStream>>,
     /// Number of clients being served.
     clients: AtomicUsize,
+    choices: Choices,
     projects: projects::Projects,
     started_ms: u64,
 }
@@ -90,6 +93,7 @@ impl Listener {
             coordination_usage: Arc::default(),
             stop_clients: Mutex::default(),
             clients: AtomicUsize::new(0),
+            choices: Choices::default(),
             projects: Default::default(),
             started_ms: now_ms(),
         }
@@ -272,6 +276,12 @@ impl Listener {
                 );
                 reply(&socket, Answer::Nodes(states))
             }
+            Request::Choose { nodes, is_for_job } => {
+                let chosen = self
+                    .choices
+                    .choose(pid, &nodes, is_for_job, &self.connections.sessions);
+                reply(&socket, Answer::Chosen(chosen))
+            }
             Request::Devices(node, names) => {
                 let inventory = self.connections.inventory(&node, names);
                 reply(&socket, Answer::Devices(as_text(inventory)))
@@ -303,6 +313,10 @@ impl Listener {
             }
             Request::ChangeQueue { pid, change } => {
                 reply(&socket, Answer::Queue(self.queue.change(pid, change)))
+            }
+            Request::CancelQueued(project) => {
+                let cancelled = self.queue.cancel(&ProjectRoot::at(project));
+                reply(&socket, Answer::Cancelled(cancelled))
             }
             Request::Move {
                 pid: named,
@@ -622,15 +636,11 @@ impl Listener {
                 if let Some(text) = admission.as_mut().and_then(|it| it.notice.take()) {
                     tell(ToDeputy::Notice(text))?;
                 }
-                if let Some(project) =
-                    (request.spawn.containment.as_ref()).and_then(|it| it.started_in.as_ref())
-                {
-                    session
-                        .outages
-                        .note_project(pid, job.started_in.get_or_init(|| project.clone()));
-                }
+                let project = (request.spawn.containment.as_ref()).and_then(|it| it.started_in.as_ref());
+                let project = project.map(|project| job.started_in.get_or_init(|| project.clone()));
+                session.outages.note_job(pid, project);
                 if let Err(error) =
-                    session.follow_shell(&job, &request, self.connections.options.shell_warning)
+                    session.follow_shell(&job, &request, self.connections.options.shell_projects)
                 {
                     tracing::warn!("shell {pid} gets no warning of other projects: {error}");
                 }

@@ -376,9 +376,8 @@ impl DeputyEntry {
 
     /// Counts a round trip in which the guest waits for `operation` at home. `bytes` is the request size.
     pub fn count_home_call(&self, operation: Operation, bytes: usize) {
-        if let Some(adviser) = self.job_record.adviser.get() {
-            adviser.count(Cause::HomeCall, operation, None);
-        }
+        self.job_record
+            .note_wait((Cause::HomeCall, operation), None, bytes);
         tracing::trace!(
             pid = %self.pid,
             cause = ?Cause::HomeCall,

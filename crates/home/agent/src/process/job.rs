@@ -10,7 +10,7 @@ use afield_link::wire::Usage;
 use afield_linux::Pid;
 use afield_proto::messages::Holdings;
 use afield_proto::reports::Moved;
-use afield_proto::trips::{Count, Paths, Tally};
+use afield_proto::trips::{Cause, Count, Operation, Paths, Tally};
 use afield_rerun::EffectJournal;
 use afield_rerun::files::DeputyFiles;
 use afield_rerun::outputs::Tracker;
@@ -174,6 +174,19 @@ impl Job {
         let used = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
         let cpu = &mut self.exited.lock().cpu;
         *cpu = cpu.saturating_add(used);
+    }
+
+    /// Tells the job's adviser and its shell of a round trip, which is for a file if it has a `path`.
+    pub(crate) fn note_wait(&self, kind: (Cause, Operation), path: Option<&std::path::Path>, bytes: usize) {
+        if let Some(adviser) = self.adviser.get() {
+            adviser.count(kind.0, kind.1, path);
+        }
+        if let Some(shell) = self.shell.get() {
+            shell
+                .commands
+                .lock()
+                .count(kind, path, bytes, std::time::Instant::now());
+        }
     }
 
     /// Returns the total round trips and CPU time of the job's exited processes. Round trips to home are

@@ -1,6 +1,7 @@
 //! The agent's records of deputies, jobs and supervisors. None of them refers to a session.
 
 pub(crate) mod advice;
+pub(crate) mod commands;
 pub(crate) mod copies;
 pub(crate) mod daemons;
 pub(crate) mod deputies;

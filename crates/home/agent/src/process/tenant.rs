@@ -103,8 +103,12 @@ impl Tenant {
                 other.project.is_none(),
                 "that one was started before afield.toml had `contain = \"project\"`",
             ),
-            (!own.devices.is_empty(), "a job with devices gets its own"),
-            (!theirs.devices.is_empty(), "that one has devices"),
+            (
+                own.devices.is_required(),
+                "a job with --gpus or --device gets its own",
+            ),
+            (theirs.devices.is_required(), "that one has --gpus or --device"),
+            (own.devices != theirs.devices, "`gpus` in afield.toml has changed"),
             (
                 self.credentials != other.credentials,
                 "their user, groups or capabilities differ",

@@ -46,6 +46,12 @@ impl Occupancy for Session {
         all.all(|holdings| holdings.directories.iter().any(|tree| path.starts_with(tree)))
     }
 
+    fn awaits_index(&self, pid: Pid) -> bool {
+        self.owning_jobs(pid)
+            .iter()
+            .any(|job| job.tracked.get().is_some())
+    }
+
     fn names_file(&self, pid: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool {
         // Recording a change for a checkpoint opens the file, and could not wait for its lease.
         let jobs = self.owning_jobs(pid);

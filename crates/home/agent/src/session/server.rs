@@ -8,6 +8,7 @@ use afield_link::control::{
     OPENED_REPORTED_MAX, PROGRAM, Setting,
 };
 use afield_link::copies::Listing;
+use afield_link::downloads::Progress;
 use afield_link::outage::{CachedOpens, WaitingCall};
 use afield_link::undelivered::{Receipt, Target};
 use afield_link::wire::{self, Inherited, Usage};
@@ -346,6 +347,10 @@ impl Home for Server<'_> {
         Ok(())
     }
 
+    fn downloads(&self, changes: Vec<(u32, Progress)>) -> Result<(), SessionError> {
+        self.session.export.downloads().update(changes)
+    }
+
     fn idle_jobs(&self, relays: Vec<Pid>) -> Result<(), SessionError> {
         self.session.outages.set_idle_jobs(relays);
         Ok(())
@@ -369,6 +374,19 @@ impl Home for Server<'_> {
 
     fn ports(&self, pid: Pid, report: afield_link::ports::PortReport) -> Result<(), SessionError> {
         self.session.reports.report_ports(pid, &report)
+    }
+
+    fn foreground(
+        &self,
+        pid: Pid,
+        command: Option<afield_link::contain::Foreground>,
+    ) -> Result<(), SessionError> {
+        if let Some(deputy) = self.session.guests.deputy(pid)
+            && let Some(shell) = deputy.job_record.shell.get()
+        {
+            shell.commands.lock().enter(command, std::time::Instant::now());
+        }
+        Ok(())
     }
 
     fn evict(&self, pid: Pid, bytes: u64, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {

@@ -1,4 +1,4 @@
-//! Warns `afield shell` when one of its processes enters a project whose volumes its container lacks.
+//! Warns `afield shell` when one of its processes enters a project whose volumes its container lacks, and gives it newly approved ports.
 //!
 //! The node reports each `chdir` into a directory that the job is not using yet, ahead of the output that follows. So the warning precedes the
 //! next prompt or the output of a build, whichever shell has entered, and `cd` waits for nothing.
@@ -14,7 +14,7 @@ use afield_linux::{Pid, proc};
 use afield_proto::messages::RunRequest;
 
 use super::{Session, SessionError};
-use crate::options::ShellWarning;
+use crate::options::ShellProjects;
 use crate::process::job::Job;
 use crate::process::shell::Shell;
 use crate::threads::small_thread;
@@ -28,15 +28,22 @@ impl Session {
         self: &Arc<Self>,
         job: &Arc<Job>,
         request: &RunRequest,
-        warning: ShellWarning,
+        projects: ShellProjects,
     ) -> io::Result<()> {
         let Some(containment) = request.spawn.containment.as_ref().filter(|it| it.is_shell) else {
             return Ok(());
         };
         let start = OsString::from_vec(proc::link(&format!("{}/cwd", job.pid))?).into();
         let (description, environment) = (containment.description.clone(), request.spawn.environment.clone());
-        job.shell
-            .get_or_init(|| Shell::new(warning, description, environment, start));
+        job.shell.get_or_init(|| {
+            Shell::new(
+                projects,
+                description,
+                environment,
+                start,
+                containment.ports.clone(),
+            )
+        });
 
         let (session, job) = (Arc::downgrade(self), Arc::downgrade(job));
         let check = move || {
@@ -48,6 +55,14 @@ impl Session {
                 session
                     .guests
                     .end_on_error(session.guests.notices().notice_once(job.pid, text));
+            }
+
+            let view = session.export.view();
+            if view.has_network()
+                && let Some(ports) = job.shell.get()?.changed_ports(!view.is_restricted())
+                && let Err(error) = session.link.node().set_ports(job.pid, ports)
+            {
+                tracing::warn!("shell {} does not get its new ports: {error}", job.pid);
             }
             Some(())
         };

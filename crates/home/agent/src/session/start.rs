@@ -221,6 +221,7 @@ fn send_start(
     request.spawn.cpus = afield_image::affinity::restriction(pid);
     request.spawn.is_spread = entry.job_record.supervisor.is_some();
     request.spawn.deferral = session.export.deferral_scope(&entry.job_record, &request);
+    session.export.add_downloadable_names(&request.download);
     let supervisor = entry.job_record.supervisor.as_ref();
     request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 
+use afield_archives::Hosts;
 use afield_dial::mounts::MountSnapshot;
 use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
@@ -24,6 +25,7 @@ use super::deaths::Deaths;
 use super::deaths::fencing::Fencing;
 use super::export::Export;
 use super::export::confinement::Confinement;
+use super::export::downloads;
 use super::files::FileRequests;
 use super::guests::Guests;
 use super::guests::poller::Poller;
@@ -42,6 +44,8 @@ pub(crate) struct Resources<'a> {
     /// Absent if nodes may cache nothing.
     pub coherence: Option<&'a Arc<Coherence>>,
     pub budget: PrefetchBudget,
+    /// Absent if nodes may download nothing.
+    pub download_hosts: Option<Hosts>,
     pub journal: Arc<EventQueue>,
     pub sessions: Weak<Sessions>,
 }
@@ -59,6 +63,7 @@ impl Session {
             runtime,
             coherence,
             mut budget,
+            download_hosts,
             journal,
             sessions,
         } = resources;
@@ -77,9 +82,18 @@ impl Session {
         afield_linux::process::keep_freed_memory();
         let fencing = Fencing::new(&deputies);
         let chain = fencing.record(confinement.layers()?);
-        let options = file_options(&link, &budget, &confinement);
+        let mut options = file_options(&link, &budget, &confinement);
+        let downloading = download_hosts.filter(|_| options.content_cache && coherence.is_some());
+        let downloading = downloading.map(|hosts| {
+            let (sender, uploads) = afield_sync::mpsc::sync_channel(downloads::UPLOADS_QUEUED_MAX);
+            options.uploads = Some(sender);
+            (uploads, hosts)
+        });
         let service = FileService::new(Path::new("/"), coherence, chain, options)?;
         let export = Arc::new(Export::new(&link, service, confinement, announced_mounts));
+        if let Some((uploads, hosts)) = downloading {
+            downloads::start(&export, uploads, hosts)?;
+        }
 
         // The node's disk is not encrypted.
         let keeps_writes = link.welcome().outage.keeps_writes && export.view().encrypt.is_empty();
@@ -201,5 +215,6 @@ fn file_options(
         node_page_bytes: welcome.platform.page_bytes,
         speculates: budget.answers_max > 0 && is_remote,
         kernel_files: !budget.disabled.contains(Shortcut::KernelFiles),
+        uploads: None,
     }
 }

@@ -133,12 +133,15 @@ impl Asked for RecordedCalls {
 
     recorded! {
         disable_shortcuts(shortcuts: afield_link::shortcuts::Shortcuts);
+        download(offer: afield_link::downloads::Offer);
+        name_chunks(id: u32, chunks: Vec<afield_link::downloads::Prefix>, is_last: bool);
         mounts(points: Vec<MountPoint>);
         hold(pid: Pid);
         keep_cpu(pid: Pid);
         dies(pid: Pid);
         release(pid: Pid);
         priority(pid: Pid, nice: i8);
+        set_ports(pid: Pid, ports: afield_link::ports::Ports);
         ready(pid: Pid, handle: u64, events: u32, sample_number: u32);
         rights_differ();
         return_loan();
@@ -237,6 +240,7 @@ fn request(program: &str) -> RunRequest {
         stay: false,
         allows_lost_workers: false,
         holdings: None,
+        download: [].into(),
         copies: Vec::new(),
         project_volumes: None,
         needs_clock: false,
@@ -301,6 +305,7 @@ impl Node {
                 runtime: RuntimeDir::at("/nonexistent"),
                 coherence: files.0,
                 budget: files.1,
+                download_hosts: None,
                 journal: Arc::new(EventQueue::new().unwrap()),
                 sessions: Weak::new(),
             },

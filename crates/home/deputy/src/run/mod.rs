@@ -69,6 +69,8 @@ pub struct Job {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<afield_proto::messages::Holdings>,
+    /// The normalized names of the Python distributions that the node may look up in a public index.
+    pub download: std::collections::BTreeSet<String>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
     /// Set if its project's file gives it volumes.
@@ -476,6 +478,7 @@ impl Attempt<'_> {
             stay: self.job.stay,
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
+            download: self.job.download.clone(),
             copies: self.job.copies.clone(),
             project_volumes: self.job.project_volumes.clone(),
             needs_clock: self.job.needs_clock,

@@ -16,7 +16,7 @@
 //! | `send gzip` | like `send`, but home sends a line with the compressed size, then the compressed bytes |
 //! | `key` and a fingerprint | the node's key |
 //! | `ready` and a locator | the link protocol follows; a reconnection finds the same daemon by the locator |
-//! | `report` | a JSON object follows, such as the output of `afield doctor --json` |
+//! | `report` | the task's output follows, such as that of `afield doctor --json` |
 //! | a keyword known to `explained`, and details | the bootstrap failed for this reason |
 
 pub mod askpass;
@@ -135,6 +135,8 @@ pub enum Task<'a> {
     Doctor,
     /// Removes what logins of the home with this key have left there. Its result is a [report](Bootstrap::report).
     Purge(Fingerprint),
+    /// Serves that home's requests about detached jobs. See [`Bootstrap::into_stream`].
+    Detached(Fingerprint),
 }
 
 /// Explains to the user why afield could not be started on a node. `line` is the error line that afield's
@@ -352,7 +354,7 @@ impl Login {
             .stderr(Stdio::piped());
 
         let signal = match task {
-            Task::Bridge(..) => Signal::KILL,
+            Task::Bridge(..) | Task::Detached(_) => Signal::KILL,
             // After an interrupt, nothing else would withdraw a launcher's request.
             Task::Doctor | Task::Purge(_) => Signal::TERM,
         };
@@ -484,12 +486,21 @@ impl Bootstrap {
         Ok(line)
     }
 
+    fn await_task(&mut self) -> Result<(), Refusal> {
+        match self.install(&|_, _| {})?.as_str() {
+            "report" => Ok(()),
+            other => Err(explained(other).into()),
+        }
+    }
+
+    /// Returns the standard input and output of [`Task::Detached`]. The caller sets their timeouts.
+    pub fn into_stream(mut self) -> Result<TcpStream, Refusal> {
+        self.await_task().map(|()| self.stream)
+    }
+
     /// Returns the standard output of [`Task::Doctor`] or [`Task::Purge`].
     pub fn report(mut self) -> Result<Vec<u8>, Refusal> {
-        let line = self.install(&|_, _| {})?;
-        if line != "report" {
-            return Err(explained(&line).into());
-        }
+        self.await_task()?;
 
         // The command may stay open, so stop at the end of the JSON object.
         let (mut report, mut reader) = (Vec::new(), BufReader::new((&self.stream).take(REPORT_BYTES_MAX)));

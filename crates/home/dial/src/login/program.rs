@@ -75,6 +75,7 @@ impl Executable {
             Task::Bridge(home, None) => format!(r#"exec "$f" node --bridge {home} {apart}"#),
             Task::Doctor => r#"say report; exec "$f" doctor --json"#.to_owned(),
             Task::Purge(home) => format!(r#"say report; exec "$f" node --purge {home}"#),
+            Task::Detached(home) => format!(r#"say report; exec "$f" node --detached {home}"#),
         };
         let script = SCRIPT
             .replace("@TASK@", &task)

@@ -3,6 +3,7 @@
 //!
 //! Home always starts watching an inode before reading the inode's state, so every later change is reported.
 
+use std::collections::HashMap;
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, Opcode};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_linux::Pid;
 use afield_linux::proc::age_of;
+use afield_sync::Mutex;
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use tracing::debug;
@@ -28,6 +30,9 @@ use crate::chain::File;
 use crate::coherence::{
     self, Candidate, Coherence, ForeignChange, KernelFile, LogPosition, Mark, WatchError, Writers,
 };
+
+/// Maximum number of `inotify` instances that are told apart. The watches of further ones count until no guest is left.
+const INSTANCES_MAX: usize = 1024;
 
 /// Returns a FUSE cache timeout in seconds: unlimited if `holds` is set, otherwise zero. Set `holds` only if
 /// home will invalidate the node's cached reply when it becomes stale.
@@ -79,7 +84,8 @@ pub struct CachePolicy {
     session: Option<coherence::Subscription>,
     mounts: Mounts,
     pub(super) poller: shared::Poller,
-    /// The `inotify` events (`IN_*`) that guests watch for.
+    /// The `inotify` events (`IN_*`) that guests watch for, by the handle of the instance, and all together.
+    instances: Mutex<HashMap<Option<u64>, u32>>,
     watched: AtomicU32,
     /// Whether the node may cache parts of `/sys` and `/proc`.
     watches_kernel_files: bool,
@@ -96,6 +102,7 @@ impl CachePolicy {
             session: coherence.map(|coherence| coherence.join(Arc::downgrade(&tree.inodes) as _)),
             mounts: Mounts::default(),
             poller: shared::Poller::new(tree, this.clone()),
+            instances: Mutex::default(),
             watched: AtomicU32::new(0),
             watches_kernel_files,
         })
@@ -115,13 +122,28 @@ impl CachePolicy {
     /// Records that a guest is about to watch for these `inotify` events. Home then avoids optimizations that
     /// the watch would reveal. For example, prefetching a file would raise an event for an open that no guest
     /// made.
-    pub fn watch(&self, events: u32) {
-        self.watched.fetch_or(events, Ordering::AcqRel);
+    pub fn watch(&self, instance: u64, events: u32) {
+        self.change_watches(|all| {
+            let instance = (all.len() < INSTANCES_MAX).then_some(instance);
+            *all.entry(instance).or_default() |= events;
+        });
     }
 
-    /// Undoes [`watch`](Self::watch). Call when no guest is left, since a session can last all day.
+    /// Undoes [`watch`](Self::watch) for an instance that guests have closed.
+    pub(super) fn end_watches(&self, instance: u64) {
+        self.change_watches(|all| _ = all.remove(&Some(instance)));
+    }
+
+    /// Undoes it for all instances. Call when no guest is left, since a session can last all day.
     pub fn forget_watches(&self) {
-        self.watched.store(0, Ordering::Release);
+        self.change_watches(HashMap::clear);
+    }
+
+    fn change_watches(&self, change: impl FnOnce(&mut HashMap<Option<u64>, u32>)) {
+        let mut all = self.instances.lock();
+        change(&mut all);
+        let events = all.values().fold(0, |sum, events| sum | events);
+        self.watched.store(events, Ordering::Release);
     }
 
     /// Whether any guest has set up an `inotify` watch for one of `events`.

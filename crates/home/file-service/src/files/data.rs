@@ -9,6 +9,7 @@ use afield_abi::fuse::{
     SyncRequest, WRITE_BEHIND_ALLOWED, WRITE_LACKS_ROOM, WriteReply, WriteRequest, write_flag,
 };
 use afield_link::write_ranges;
+use afield_linux::Pid;
 use afield_linux::arch::page_bytes;
 use afield_linux::scatter;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -19,7 +20,7 @@ use super::decode::{Reply, RequestCursor};
 use super::inodes::stat_descriptor;
 use super::open::OpenFile;
 use super::{
-    COPY_BYTES_MAX, CachePolicy, DATA_BYTES_MAX, OpenFiles, Outcome, Result, Tree, retained, sys,
+    COPY_BYTES_MAX, CachePolicy, DATA_BYTES_MAX, OpenFiles, Outcome, Result, Tree, quiet, retained, sys,
     write_behind,
 };
 use crate::chain::{Contents, Extent, Intent, Next, host_file};
@@ -46,15 +47,19 @@ pub(super) fn read(
         return Ok(());
     }
 
+    let is_guess = request.header.pid == Pid::NONE && file.inode.0.is_guessed.load(Ordering::Acquire);
+    let quiet = is_guess.then(|| quiet::reopen(file.as_fd())).flatten();
+    let source = quiet.as_ref().map_or(file.as_fd(), AsFd::as_fd);
     let translated = file.translated(false)?;
-    read_all(&record, |left, offset| {
+    let bytes = read_all(&record, |left, offset| {
         let Some(contents) = translated else {
-            return sys::read_append(file.as_fd(), reply.buffer(), left, offset);
+            return sys::read_append(source, reply.buffer(), left, offset);
         };
         let data = read_translated(contents, left, offset)?;
         reply.bytes(&data);
         Ok(data.len())
     })?;
+    (open_files.contents.options).note_upload(request.header.inode, bytes);
     Ok(())
 }
 

@@ -1,12 +1,14 @@
 //! Gives a node the files that its jobs may [hold](afield_link::deferred), and finds those that stand in the way
 //! of another node's request.
 
-use std::collections::HashSet;
+use std::cell::Cell;
+use std::collections::HashMap;
 use std::ffi::CStr;
 use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
-use afield_link::deferred::{NAMES_MAX, is_metadata};
+use afield_link::areas::Area;
+use afield_link::deferred::NAMES_MAX;
 use afield_linux::{Limit, Pid};
 use afield_sync::Mutex;
 
@@ -16,17 +18,22 @@ use super::{CachePolicy, Result, Tree, changes};
 use crate::coherence::{DelegationGrant, Mark};
 
 /// Maximum total size of the names in a directory that the user has named.
-const NAMES_BYTES_MAX: Limit = Limit::new(512 << 10, 64);
+const NAMES_BYTES_MAX: Limit = Limit::new(4 << 20, 128);
+
+/// The size up to which the first change brings them. Sending more would slow a job that makes only one, so it first waits
+/// once for each quarter of this size.
+const AT_ONCE_BYTES_MAX: Limit = Limit::new(512 << 10, 64);
 
 /// Maximum number of directories that are remembered as having more.
-const TOO_LARGE_MAX: Limit = Limit::new(1024, 1);
+const LARGE_MAX: Limit = Limit::new(1024, 1);
 
 /// One node's delegations.
 #[derive(Debug)]
 pub struct Delegations {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
-    too_large: Mutex<HashSet<u64>>,
+    /// For each large directory, how many further requests for it are refused.
+    large: Mutex<HashMap<u64, usize>>,
 }
 
 impl Delegations {
@@ -34,7 +41,7 @@ impl Delegations {
         Self {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
-            too_large: Mutex::default(),
+            large: Mutex::default(),
         }
     }
 
@@ -70,21 +77,21 @@ impl Delegations {
         is_holder.then(|| self.hold(pid, inode))?
     }
 
-    /// Gives the node a directory in a tree that the user has named for the job of guest `pid`. Returns its names, each followed by a NUL.
+    /// Gives the node a directory in a tree that the user has named for the job of guest `pid`. Returns its area, and its names, each followed by a NUL.
     pub(super) fn hold_owned(
         &self,
         pid: Pid,
         inode: u64,
         may_defer: impl FnOnce() -> bool,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<(Area, Vec<u8>)> {
         let (layers, directory) = (self.tree.layers(), self.tree.descriptor(inode).ok()?);
-        let is_named = is_owned(&self.tree, pid, inode);
+        let area = owned_area(&self.tree, pid, inode)?;
         let is_users = || {
             layers
                 .stat(&directory.file)
                 .is_ok_and(|stat| stat.stx_uid == self.tree.credentials.own().0)
         };
-        if !is_named || self.too_large.lock().contains(&inode) || !is_users() || !may_defer() {
+        if self.is_postponed(inode) || !is_users() || !may_defer() {
             return None;
         }
 
@@ -105,15 +112,26 @@ impl Delegations {
             .flatten()
             .copied()
             .collect();
-        if entries.len() > NAMES_MAX || names.len() > NAMES_BYTES_MAX.get() {
-            let mut too_large = self.too_large.lock();
-            if too_large.len() >= TOO_LARGE_MAX.get() {
-                too_large.clear();
-            }
-            too_large.insert(inode);
-            return None;
+
+        let mut large = self.large.lock();
+        let has_waited = large.remove(&inode).is_some();
+        let refusals = match names.len() {
+            bytes if entries.len() > NAMES_MAX || bytes > NAMES_BYTES_MAX.get() => usize::MAX,
+            bytes if bytes > AT_ONCE_BYTES_MAX.get() && !has_waited => 4 * bytes / AT_ONCE_BYTES_MAX.get(),
+            _ => return Some((area, names)),
+        };
+        if large.len() >= LARGE_MAX.get() {
+            large.clear();
         }
-        Some(names)
+        large.insert(inode, refusals);
+        None
+    }
+
+    /// Counts a request for a directory, and returns whether that is refused for its size.
+    fn is_postponed(&self, inode: u64) -> bool {
+        let mut large = self.large.lock();
+        let refusals = large.get_mut(&inode).filter(|refusals| **refusals > 0);
+        refusals.map(|refusals| *refusals -= 1).is_some()
     }
 
     /// Returns the inodes that a request may change and that other nodes hold.
@@ -165,16 +183,21 @@ impl Delegations {
 
 /// Returns whether `directory` is in a tree that the user has named for the job of guest `pid`, and outside a repository's metadata.
 pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> bool {
+    owned_area(tree, pid, directory) == Some(Area::Files)
+}
+
+/// Returns the area of `directory`, if the job of guest `pid` may hold that.
+pub(super) fn owned_area(tree: &Tree, pid: Pid, directory: u64) -> Option<Area> {
+    let area = Cell::new(None);
     let path = || {
         let path = tree
             .descriptor(directory)
             .and_then(|it| tree.layers().path(&it.file));
-        path.ok()
-            .filter(|path| !path.iter().any(|name| is_metadata(name.as_encoded_bytes())))
+        path.ok().inspect(|path| area.set(Area::of(path)))
     };
 
-    let owner = tree.inodes.owner.get().and_then(Weak::upgrade);
-    owner.is_some_and(|owner| owner.owns(pid, &path))
+    let owner = tree.inodes.owner.get().and_then(Weak::upgrade)?;
+    owner.owns(pid, &path).then(|| area.get())?
 }
 
 /// Returns the ID of the file `name` in `directory`, or `None` if the node does not know that file.

@@ -10,12 +10,12 @@
 //! The node gives a request a former view if its guest has read the file before the change, and not since.
 //!
 //! So that logs can be shared and rotated, the rule does not apply to appends, to writes at or beyond the end, or to open files that were
-//! only renamed or removed. Nor does it apply to writes under a lock on the file, to stores to a mapping, or to untracked compiled files. Inherited
+//! only renamed or removed. Nor does it apply to writes under a lock on the file or under git's `NAME.lock`, to stores to a mapping, or to untracked compiled files. Inherited
 //! descriptors do not pass through here. Where events are lost or missing, the file's ctime decides.
 
 use std::collections::BTreeSet;
-use std::ffi::CStr;
-use std::path::PathBuf;
+use std::ffi::{CStr, CString};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -24,6 +24,7 @@ use afield_abi::fuse::{
     AllocateRequest, CopyRangeRequest, CreateRequest, LockRequest, OPEN_ASYNC, Opcode, OpenRequest,
     Rename2Request, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
+use afield_link::areas::Area;
 use afield_link::deferred::is_deferred;
 use afield_linux::{Pid, Timer};
 use afield_sync::Mutex;
@@ -347,6 +348,19 @@ impl Trial<'_> {
         (is_recent && !own_changes::is_latest(self.tree, status)).then_some(missed)
     }
 
+    /// Returns whether an entry is a lock of git's, or has one. git has waited for that, and has then checked what it had read before.
+    fn is_locked_by_git(&self, path: &Path, (directory, name): (u64, &CStr)) -> bool {
+        const SUFFIX: &[u8] = b".lock";
+        let has_lock = || {
+            let lock = CString::new([name.to_bytes(), SUFFIX].concat());
+            lock.is_ok_and(|lock| self.status((directory, &lock)).is_some())
+        };
+        path.parent()
+            .and_then(Area::of)
+            .is_some_and(|area| area != Area::Files)
+            && (name.to_bytes().ends_with(SUFFIX) || has_lock())
+    }
+
     /// Returns the collision with a change that the request has `missed`, unless the two are as good as simultaneous.
     fn collision(&self, missed: Missed, (directory, name): (u64, &CStr)) -> Option<Verdict> {
         let is_late = self.is_late || matches!(missed, Missed::Unseen(age) if age > DELAY_MAX.get());
@@ -355,7 +369,10 @@ impl Trial<'_> {
             true => !is_compiled(&path) || self.late.is_tracked(path.clone()),
             false => self.late.is_tracked(path.clone()),
         };
-        if bytecode::is_cache(self.tree, directory) || !is_at_stake {
+        if bytecode::is_cache(self.tree, directory)
+            || !is_at_stake
+            || self.is_locked_by_git(&path, (directory, name))
+        {
             return None;
         }
 

@@ -14,12 +14,13 @@
 //! refuses the link. Had it come first, the job would be left with the only name of that file, and so home gives it a copy.
 //! That is impossible while the removed file is still open for writing, so the job then fails.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::CStr;
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use afield_link::deferred::{LINKS_MAX, LinkSource, SOURCES_MAX};
 use afield_linux::Limit;
@@ -34,6 +35,12 @@ use crate::chain::{self, Entry, Next};
 use crate::coherence;
 
 const FILES_MAX: Limit = Limit::new(SOURCES_MAX, 3);
+
+/// Maximum number of files that are remembered as linked.
+const LINKED_MAX: Limit = Limit::new(1 << 20, 4);
+
+/// A node that returns its sources sooner than this after a link is making room for others.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The attributes with which a file cannot be linked, or a directory cannot take every link.
 const RESTRICTIONS: StatxAttributes = StatxAttributes::IMMUTABLE
@@ -72,11 +79,22 @@ struct State {
     files: HashMap<u64, Source>,
     /// The number of the latest source.
     latest: u64,
-    /// The mount of the latest link for which a guest has waited, and how many of those there were since the last return.
+    /// The mount of the latest link for which a guest has waited, and how many of those there were since the last pause.
     demand: Option<(Mount, u32)>,
+    /// The files that guests have linked since then, and when they have last done so. An installer needs most files once.
+    linked: HashSet<u64>,
+    linked_at: Option<Instant>,
 }
 
 impl State {
+    fn note_link(&mut self, inode: u64) {
+        if self.linked.len() >= LINKED_MAX.get() {
+            self.linked.clear();
+        }
+        self.linked.insert(inode);
+        self.linked_at = Some(Instant::now());
+    }
+
     fn number_of(&self, mount: Mount) -> Option<u8> {
         let index = self.mounts.iter().position(|known| *known == mount)?;
         u8::try_from(index + 1).ok()
@@ -128,10 +146,11 @@ impl LinkSources {
         let earlier = state.demand.filter(|(of, _)| *of == mount);
         let waits = earlier.map_or(1, |(_, waits)| waits.saturating_add(1));
         state.demand = Some((mount, waits));
+        state.note_link(file.id);
         waits
     }
 
-    /// Returns for how many links guests have waited since the node has last returned its sources.
+    /// Returns for how many links guests have waited since they have last paused.
     pub(super) fn demand(&self) -> u32 {
         self.state.lock().demand.map_or(0, |(_, waits)| waits)
     }
@@ -144,9 +163,21 @@ impl LinkSources {
         self.state.lock().files.contains_key(&inode)
     }
 
+    pub(super) fn was_linked(&self, inode: u64) -> bool {
+        self.state.lock().linked.contains(&inode)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.count() >= self.capacity()
+    }
+
+    fn capacity(&self) -> usize {
+        FILES_MAX.get().min(self.tree.inodes.budget.limit() / 4 * 3)
+    }
+
     /// Makes `file` a source, if it is on the mount for which there is demand and can be linked.
     pub(super) fn grant(&self, file: &Arc<Inode>) -> Option<LinkSource> {
-        let files_max = FILES_MAX.get().min(self.tree.inodes.budget.limit() / 2);
+        let files_max = self.capacity();
         let mount = {
             let state = self.state.lock();
             let (mount, _) = state.demand?;
@@ -201,7 +232,9 @@ impl LinkSources {
     /// Closes the sources up to the one with the number `latest`.
     pub(super) fn take_back(&self, latest: u64) {
         let mut state = self.state.lock();
-        state.demand = None;
+        if state.linked_at.is_none_or(|time| time.elapsed() >= PAUSE_MIN) {
+            (state.demand, state.linked) = Default::default();
+        }
         let files = std::mem::take(&mut state.files).into_iter();
         let (returned, kept): (HashMap<_, _>, _) = files.partition(|(_, source)| source.number <= latest);
         state.files = kept;
@@ -214,7 +247,8 @@ impl LinkSources {
     /// Links the source `file` as `entry`.
     pub(super) fn link(&self, layers: Next<'_>, file: &Inode, entry: &Entry<'_>) -> Result<()> {
         let source = {
-            let state = self.state.lock();
+            let mut state = self.state.lock();
+            state.note_link(file.id);
             let source = state.files.get(&file.id).ok_or(Errno::STALE)?;
             Arc::clone(source.copy.as_ref().unwrap_or(&source.descriptor.file))
         };

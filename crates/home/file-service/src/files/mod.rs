@@ -75,6 +75,7 @@ mod link_sources;
 mod lock_leases;
 pub mod lock_memory;
 pub mod locks;
+mod loose_objects;
 mod lost_names;
 mod names;
 mod open;
@@ -98,6 +99,7 @@ pub(crate) mod sys;
 mod tests;
 pub(crate) mod tree;
 mod truncations;
+pub mod uploads;
 mod used_directories;
 mod working_directory;
 mod write_behind;
@@ -136,7 +138,7 @@ use decode::{Reply, RequestCursor};
 pub use deferred::Deferral;
 use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
-pub use disclosure::{Index, ReadIndex, is_compiled};
+pub use disclosure::{Index, ReadIndex, is_compiled, is_public_setting, is_sensitive, is_source};
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 pub use names::Names;
@@ -257,6 +259,8 @@ pub struct Options {
     pub kernel_files: bool,
     /// The node's page size. It matters only if it exceeds home's.
     pub node_page_bytes: u64,
+    /// Set if the node may download public files instead.
+    pub uploads: Option<uploads::Uploads>,
 }
 
 /// What a [`FileService`] holds for its node.
@@ -291,6 +295,7 @@ pub struct FileService {
     changes: Changes,
     dates: dates::Dates,
     free_space: free_space::FreeSpace,
+    object_directories: loose_objects::ObjectDirectories,
 }
 
 impl FileService {
@@ -331,6 +336,7 @@ impl FileService {
             changes: Changes::default(),
             dates: dates::Dates::default(),
             free_space: Default::default(),
+            object_directories: Default::default(),
             tree,
             cache,
             open_files,
@@ -550,17 +556,18 @@ impl FileService {
 
     fn take_back(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let delegation = Delegation::from_wire(request.record()?).ok_or(Errno::INVAL)?;
-        let session = self.cache.coherence().ok_or(Errno::INVAL)?;
+        let session = self.cache.coherence().ok_or(Errno::INVAL);
         match delegation {
-            Delegation::Files => session.holder.take_back(),
-            Delegation::View(number) => session.set_view(number),
+            Delegation::Files => session?.holder.take_back(),
+            Delegation::View(number) => session?.set_view(number),
             Delegation::Locks(inode) => self.open_files.lock_leases.end(inode),
             Delegation::Spares => self.names.spares.clear(),
             Delegation::Sources(latest) => self.deferral.sources.take_back(latest),
             Delegation::Clock(time) => self.deferral.collisions.late.set_time(time),
-            Delegation::Readings(is_on) => session.set_readings(is_on),
+            Delegation::Readings(is_on) => session?.set_readings(is_on),
             Delegation::Date(date) => self.dates.set(date),
             Delegation::Pause => self.dates.pause(),
+            Delegation::Watches(instance) => self.cache.end_watches(instance),
             Delegation::Reading(_) => return Err(Errno::INVAL),
         }
         Ok(())
@@ -612,7 +619,7 @@ impl FileService {
 
         let (whole, dating) = (request.clone(), self.dates.begin(&self.tree, opcode, request));
         self.truncations.note(opcode, request.clone());
-        let outcome = match self.dispatch(opcode, request, reply) {
+        let outcome = match self.dispatch_beside_git(opcode, request, reply) {
             Err(errno) if collisions::is_redundant_removal(opcode, &header, errno) => Outcome::Reply,
             Err(errno) => {
                 bytecode::excuse(self, (opcode, whole.clone()), errno, reply).map(|()| Outcome::Reply)?

@@ -72,7 +72,7 @@ impl Names {
     }
 
     /// Looks up a name in a directory and increments the inode's lookup count.
-    fn find(
+    pub(super) fn find(
         &self,
         layers: Next<'_>,
         parent: u64,
@@ -267,7 +267,7 @@ impl Names {
 
     /// Writes the FUSE reply for a request that has just created `name` in `directory`. `kind` is the new
     /// file's type, as `S_IFMT` bits.
-    fn reply_created(
+    pub(super) fn reply_created(
         &self,
         parent: u64,
         directory: &Arc<PathDescriptor>,
@@ -535,7 +535,12 @@ impl Names {
         self.move_name(request, record.new_directory, flags)
     }
 
-    fn move_name(&self, request: &mut RequestCursor<'_>, new_parent: u64, flags: RenameFlags) -> Result<()> {
+    pub(super) fn move_name(
+        &self,
+        request: &mut RequestCursor<'_>,
+        new_parent: u64,
+        flags: RenameFlags,
+    ) -> Result<()> {
         let (old, new) = (request.name()?, request.name()?);
         let old_parent = request.header.inode;
         let old_directory = self.tree.descriptor(old_parent)?;

@@ -2,16 +2,17 @@
 
 use std::ffi::CStr;
 use std::os::fd::AsFd;
+use std::sync::Weak;
 
 use afield_abi::fuse::{
     AccessRequest, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest,
     Rename2Request, RenameRequest, ReplyHeader, SetAttributesRequest, open_reply_flag, set_flag,
 };
-use afield_link::deferred::{
-    HOLDS, SPARES_MIN, Spares, WANTS_DIRECTORY, WANTS_SPARES, is_deferred, is_metadata,
-};
+use afield_link::areas::is_metadata;
+use afield_link::deferred::{HOLDS, SPARES_MIN, Spares, WANTS_DIRECTORY, WANTS_SPARES, is_deferred};
 use afield_link::post_op::{
-    EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE, WRITABLE,
+    AREA, AWAITS_INDEX, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes,
+    SPARE, WRITABLE, with_field,
 };
 use afield_linux::Pid;
 use rustix::fs::{OFlags, Statx, StatxFlags};
@@ -19,7 +20,7 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::decode::RequestCursor;
-use super::delegation::is_owned;
+use super::delegation::owned_area;
 use super::inodes::InodeIdentity;
 use super::spares::SpareInodes;
 use super::{CachePolicy, Deferral, Delegations, OpenFiles, Result, Tree};
@@ -176,9 +177,13 @@ impl PostOp<'_> {
             flags = self.deferral.flags_of(inode).unwrap_or(0);
             after[index].flags & ENTRIES_WATCHED != 0 && flags != 0
         };
-        let names = self.delegations.hold_owned(pid, inode, may_defer)?;
+        let (area, names) = self.delegations.hold_owned(pid, inode, may_defer)?;
 
-        after[index].flags |= HELD | flags;
+        let owner = self.tree.inodes.owner.get().and_then(Weak::upgrade);
+        if owner.is_some_and(|owner| owner.awaits_index(pid)) {
+            flags |= AWAITS_INDEX;
+        }
+        after[index].flags |= HELD | with_field(AREA, area as u8) | flags;
         after[index..].rotate_left(1);
         Some(names)
     }
@@ -193,7 +198,7 @@ impl PostOp<'_> {
     /// Like [`hold_ahead`](Self::hold_ahead), for the directory of `file`.
     pub(super) fn hold_parent(&self, pid: Pid, file: u64) -> Option<Vec<u8>> {
         let directory = self.tree.inodes.get(file).ok()?.parent()?;
-        is_owned(self.tree, pid, directory).then(|| self.hold_ahead(pid, directory))?
+        owned_area(self.tree, pid, directory).and_then(|_| self.hold_ahead(pid, directory))
     }
 
     fn make_spares(&self, directory: u64, wanted: u64) -> Vec<PostOpAttributes> {

@@ -53,6 +53,11 @@ pub trait Occupancy: Send + Sync {
     /// Returns whether the user has named `file` itself, or its database, for the node to grant its locks to the job of guest `pid`.
     fn names_file(&self, pid: Pid, file: &dyn Fn() -> Option<PathBuf>) -> bool;
 
+    /// Returns whether the job of guest `pid` has volumes in which git may check out files.
+    fn awaits_index(&self, _pid: Pid) -> bool {
+        false
+    }
+
     /// Returns whether a repository tracks `file`. This can take milliseconds.
     fn is_tracked(&self, file: &Path) -> bool;
 }

@@ -24,6 +24,7 @@ use std::time::UNIX_EPOCH;
 
 use afield_home_sys::thread::spawn;
 use afield_home_sys::{daemon, process};
+use afield_link::contain::ProjectRoot;
 use afield_linux::Pid;
 use afield_proto::place::{NamedNode, Place};
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
@@ -186,6 +187,17 @@ impl JobQueue {
                 .as_millis() as u64,
         };
         Some(self.waiting().map(show).collect())
+    }
+
+    /// Removes the jobs of `project` that have not started, and returns the pids of those that were still waiting.
+    pub fn cancel(&self, project: &ProjectRoot) -> Vec<Pid> {
+        let is_cancelled = |job: &Arc<Job>| {
+            let root = job.request.project.as_ref();
+            job.machine.get().is_none() && root.is_some_and(|root| root.has_become(project))
+        };
+        let mut jobs = self.queues.remove(is_cancelled);
+        jobs.retain(|job| job.finish(QueueStatus::Removed));
+        jobs.iter().map(|job| job.pid).collect()
     }
 
     fn waiting(&self) -> impl Iterator<Item = Arc<Job>> {

@@ -21,7 +21,7 @@ pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage
 pub use self::volumes::{Outlasted, VolumeChoices};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 51;
+pub const PROTOCOL: u32 = 54;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]

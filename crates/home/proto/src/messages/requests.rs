@@ -139,6 +139,15 @@ pub enum Request {
     Retire,
     /// End these contained jobs, and those of this project, with its orphans on the connected nodes. Answered at once by [`Answer::Ending`].
     EndJobs(Vec<Pid>, Option<std::ffi::OsString>),
+    /// Choose the node with the most room, and count the client towards its load. Answered by [`Answer::Chosen`].
+    Choose {
+        /// The nodes that take jobs, each with its latest report.
+        nodes: Vec<(NamedNode, afield_link::control::Load)>,
+        /// Whether the client is to start a job there, rather than move or restore a process.
+        is_for_job: bool,
+    },
+    /// Remove this project's jobs that have not started from the queue. Answered by [`Answer::Cancelled`].
+    CancelQueued(OsString),
 }
 
 /// The outcome of [`Request::Retire`].
@@ -200,6 +209,8 @@ pub struct RunRequest {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<Holdings>,
+    /// The normalized names of the Python distributions that the node may look up in a public index.
+    pub download: std::collections::BTreeSet<String>,
     /// The files of its volumes that are copied home when it ends.
     pub copies: Vec<afield_link::copies::Selection>,
     /// Set if its project's file gives it volumes.
@@ -293,6 +304,10 @@ pub enum Answer {
     LoginSays(String),
     /// Whether the agent makes way for another.
     Retirement(Retirement),
+    /// The best node, or `None` if the request had none.
+    Chosen(Option<NamedNode>),
+    /// The pids of the jobs that were removed from the queue.
+    Cancelled(Vec<Pid>),
 }
 
 /// The settings that a job would accept in addition to its own, and that a hint may therefore suggest.

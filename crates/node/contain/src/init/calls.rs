@@ -25,7 +25,7 @@ use super::{Init, connections, locks, pids, publishing, volumes, watches};
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// `None` if the handler has answered, or will do so.
-pub(super) type Verdict = Result<Option<Answer>, Errno>;
+pub type Verdict = Result<Option<Answer>, Errno>;
 
 /// Lets the node's kernel execute the call.
 pub(super) const EXECUTE: Verdict = Ok(Some(Answer::Continue));

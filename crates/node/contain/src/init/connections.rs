@@ -17,7 +17,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::contained::addresses;
 use afield_guests::contained::{Channel, MemberCall};
 use afield_guests::sys::memory;
-use afield_link::ports::Ports;
+use afield_link::ports::{PortPair, Ports};
 use afield_linux::{Errno, routes};
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags};
@@ -33,48 +33,65 @@ use crate::storage::lock_within;
 use crate::{is_readable, sys};
 
 /// How long a `connect` waits for home's result. After that it is in progress, so that the program's timeouts and signals apply.
-const PROMPT_TIME: Duration = Duration::from_secs(1);
+pub const PROMPT_TIME: Duration = Duration::from_secs(1);
 /// More than the longest interval at which TCP repeats a `SYN`.
 pub(super) const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(70);
 pub(super) const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 /// The inits of a container lock this file for their turns.
 const NETWORK: &str = "/proc/self/ns/net";
 
+#[derive(Default)]
 pub(super) struct Connections {
-    /// The job's ports that lead home.
-    home_ports: Vec<u16>,
-    /// Home's number for each of them.
-    numbers_at_home: HashMap<u16, u16>,
+    /// Home's number for each of the job's ports that lead home.
+    numbers_at_home: Mutex<HashMap<u16, u16>>,
     /// The sockets that keep members from binding those ports. Held while a connection is made, so that each listener has only one.
     reserved: Mutex<HashMap<SocketAddr, OwnedFd>>,
 }
 
 impl Connections {
     pub fn new(ports: &Ports, is_shared: bool) -> Result<Self, Errno> {
-        let (home_ports, mut reserved) = (ports.leading_home(), HashMap::new());
-        for address in home_ports
-            .iter()
-            .flat_map(|&port| LOOPBACKS.map(|ip| SocketAddr::new(ip, port)))
-        {
-            let socket = match is_shared {
-                true => network::bind(address, SocketType::STREAM, Reuse::PORT),
-                false => listen(address, Reuse::NONE),
-            };
-            match socket {
-                Err(Errno::EAFNOSUPPORT) => {}
-                socket => _ = reserved.insert(address, socket?),
+        let connections = Self::default();
+        connections.set_ports(ports, is_shared).map(|()| connections)
+    }
+
+    /// Replaces the ports that lead home. If one is in use, it and those after it keep their former meaning.
+    pub fn set_ports(&self, ports: &Ports, is_shared: bool) -> Result<(), Errno> {
+        self.numbers_at_home
+            .lock()
+            .retain(|&job, &mut home| ports.at_home.contains(&PortPair { home, job }));
+        let wanted = ports.leading_home();
+        self.reserved
+            .lock()
+            .retain(|address, _| wanted.contains(&address.port()));
+
+        for pair in &ports.at_home {
+            for address in LOOPBACKS.map(|ip| SocketAddr::new(ip, pair.job)) {
+                let mut reserved = self.reserved.lock();
+                let socket = match is_shared {
+                    _ if reserved.contains_key(&address) => continue,
+                    true => network::bind(address, SocketType::STREAM, Reuse::PORT),
+                    false => listen(address, Reuse::NONE),
+                };
+                match socket {
+                    Err(Errno::EAFNOSUPPORT) => {}
+                    socket => _ = reserved.insert(address, socket?),
+                }
             }
+            self.numbers_at_home.lock().insert(pair.job, pair.home);
         }
-        Ok(Self {
-            home_ports,
-            numbers_at_home: ports.at_home.iter().map(|pair| (pair.job, pair.home)).collect(),
-            reserved: Mutex::new(reserved),
-        })
+        Ok(())
+    }
+
+    fn leads_home(&self, address: SocketAddr) -> bool {
+        addresses::leads_home(
+            address,
+            &Vec::from_iter(self.numbers_at_home.lock().keys().copied()),
+        )
     }
 
     /// Returns the address at home to which a member's `address` leads.
     pub fn at_home(&self, mut address: SocketAddr) -> SocketAddr {
-        if let Some(port) = self.numbers_at_home.get(&address.port())
+        if let Some(port) = self.numbers_at_home.lock().get(&address.port())
             && addresses::is_own(address.ip())
         {
             address.set_port(*port);
@@ -107,8 +124,7 @@ pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         );
     }
 
-    let address = routes::socket_address(&address)
-        .filter(|address| addresses::leads_home(*address, &init.connections.home_ports));
+    let address = routes::socket_address(&address).filter(|address| init.connections.leads_home(*address));
     match (address, kind) {
         (Some(address), SocketType::DGRAM) => init
             .datagrams
@@ -121,7 +137,8 @@ pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     }
 }
 
-fn is_unconnected(socket: &OwnedFd) -> io::Result<bool> {
+/// Returns whether a TCP socket neither has a connection nor is making one.
+pub fn is_unconnected(socket: &OwnedFd) -> io::Result<bool> {
     let events = crate::wait(vec![PollFd::new(socket, PollFlags::IN)], Some(Duration::ZERO))?;
     Ok(events == [PollFlags::HUP])
 }
@@ -170,17 +187,38 @@ fn connect_tcp(init: &Init, call: &MemberCall, socket: OwnedFd, given: SocketAdd
         return verdict;
     }
 
+    let accepted = join_late(socket, given, |verdict| {
+        calls::answer(init, call, verdict)?;
+        relay.receive()?
+    });
+    relay.send_with(&(), accepted?)?;
+    Ok(None)
+}
+
+/// Connects a member's `socket` as if to the address that it has `given`. Returns the verdict on its call, and the other end.
+pub fn join(socket: &OwnedFd, given: SocketAddr) -> Result<(Verdict, OwnedFd), Errno> {
+    let listener = listen_near(network::canonical(given))?;
+    Ok((
+        begin_connect(socket, given, &listener)?,
+        accept(&listener, PROMPT_TIME)?,
+    ))
+}
+
+/// Like [`join`], while the real connection is still in progress. `finish` answers the call, and waits for that connection.
+pub fn join_late(
+    socket: OwnedFd,
+    given: SocketAddr,
+    finish: impl FnOnce(Verdict) -> Result<(), Errno>,
+) -> Result<OwnedFd, Errno> {
     // The member's kernel repeats its `SYN` until the listener takes it, or is closed.
-    let listener = listen_near(address)?;
+    let listener = listen_near(network::canonical(given))?;
     sys::set_discarding(&listener, true)?;
     let verdict = begin_connect(&socket, given, &listener)?;
     drop(socket);
-    calls::answer(init, call, verdict)?;
 
-    relay.receive()??;
+    finish(verdict)?;
     sys::set_discarding(&listener, false)?;
-    relay.send_with(&(), accept(&listener, RETRANSMISSION_TIME_MAX)?)?;
-    Ok(None)
+    accept(&listener, RETRANSMISSION_TIME_MAX)
 }
 
 fn listen(address: SocketAddr, reuse: Reuse) -> Result<OwnedFd, Errno> {

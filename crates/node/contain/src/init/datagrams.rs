@@ -162,9 +162,11 @@ impl Datagrams {
             return Err(errno.into());
         }
 
+        let at_home = Vec::from_iter(sockets.iter().map(|(to, ..)| init.connections.at_home(*to)));
         let (mut tables, mut buffer, mut has_sent) = (self.tables.lock(), vec![0; 1 << 16], false);
-        for ((to, from, socket), _) in sockets
+        for (((to, from, socket), at_home), _) in sockets
             .iter()
+            .zip(at_home)
             .zip(events)
             .filter(|(_, events)| !events.is_empty())
         {
@@ -176,6 +178,7 @@ impl Datagrams {
                         init,
                         &mut tables,
                         (*to, SocketAddr::try_from(from)?),
+                        at_home,
                         &buffer[..count],
                     ) {
                         init.tell_user(format!("datagrams of the contained job are lost: {errno}"));
@@ -194,6 +197,7 @@ impl Datagrams {
         init: &Init,
         tables: &mut Tables,
         key @ (to, _): (SocketAddr, SocketAddr),
+        at_home: SocketAddr,
         datagram: &[u8],
     ) -> Result<(), Errno> {
         let is_query = to.port() == addresses::DNS_PORT;
@@ -217,7 +221,6 @@ impl Datagrams {
                 SocketFlags::NONBLOCK,
                 None,
             )?;
-            let at_home = init.connections.at_home(to);
             init.relay.send_with(&ToRelay::Datagrams(at_home), theirs)?;
             Ok(ours)
         })?;

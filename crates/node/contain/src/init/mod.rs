@@ -4,11 +4,12 @@
 
 mod calls;
 mod cgroups;
-mod connections;
+pub(crate) mod connections;
 mod datagrams;
 pub(crate) mod ending;
 mod first;
 mod first_stop;
+mod foreground;
 mod leftovers;
 mod locks;
 mod members;
@@ -85,6 +86,7 @@ struct Init {
     pids: Pids,
     /// The paths of the job's volumes.
     volumes: Vec<PathBuf>,
+    is_shell: bool,
 }
 
 impl Init {
@@ -282,6 +284,7 @@ impl MainLoop {
             volumes: Vec::from_iter(
                 (settings.containment.directories_at_home.iter()).map(|it| PathBuf::from(&it.path)),
             ),
+            is_shell: settings.containment.is_shell,
             session,
             relay: Arc::clone(relay),
             ticket,
@@ -385,6 +388,14 @@ impl MainLoop {
             }
             ToInit::Signal { signal, code } => self.processes.signal(signal, code),
             ToInit::Priority(nice) => self.priority.follow(nice, &self.processes),
+            ToInit::Ports(ports) => self.init.spawn(move |init| {
+                if let Err(errno) = init.connections.set_ports(&ports, init.ticket.is_some()) {
+                    init.tell_user(format!(
+                        "the new `home_ports` do not apply: {errno}; end the container's server on that port, and run `afield shell` again"
+                    ));
+                }
+                publishing::set_ports(init, ports)
+            }),
             ToInit::Hold(hold) => {
                 // A stopped job does not hear of a new size.
                 if hold == Default::default() {
@@ -405,6 +416,9 @@ impl MainLoop {
             self.init.tell_user(text);
         }
         self.init.relay.send(&ToRelay::Start)?;
+        if self.init.is_shell && self.processes.has_terminal() {
+            self.init.spawn(|init| foreground::follow(init))?;
+        }
 
         self.init.spawn(move |init| {
             PausePoint::InitStart.reach();

@@ -45,7 +45,7 @@ pub(super) fn answer(query: &[u8], host: &str) -> Option<Vec<u8>> {
 }
 
 /// Answers a query that cannot reach its server, so that the program need not wait for a timeout.
-pub(super) fn failure(query: &[u8]) -> Option<Vec<u8>> {
+pub fn failure(query: &[u8]) -> Option<Vec<u8>> {
     Some(begin_reply(query, SERVER_FAILURE)?.1)
 }
 

@@ -93,9 +93,11 @@ pub(super) fn local_address(socket: &OwnedFd) -> Result<SocketAddr, Errno> {
     Ok(SocketAddr::try_from(net::getsockname(socket)?)?)
 }
 
+/// Sets up the calling thread's network namespace.
+///
 /// # References
 /// rtnetlink(7)
-pub(crate) fn configure() -> io::Result<()> {
+pub fn configure() -> io::Result<()> {
     let socket = net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?;
     let add_address = |family: i32, prefix: u8, address: &[u8], peer: &[u8]| {
         let head = [family as u8, prefix, libc::IFA_F_NODAD as u8, libc::RT_SCOPE_HOST];

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | A server closes its socket, or detaches itself. | Home's port closes within `CHECK_INTERVAL`, and before the job ends. Meanwhile it resets new connections. |
 //! | A server is started again on its port. | It gets the same port at home, if that is free. |
+//! | A shell gets other ports. | They also apply to the servers that already listen. |
 //! | A daemon passes a socket that already listens to the job. | It is not published. |
 
 use std::collections::HashMap;
@@ -42,13 +43,13 @@ type Listener = Channel<(), Bound>;
 
 /// The ports of one job.
 pub(super) struct Publishing {
-    ports: Ports,
     /// Held while home binds or closes a port, so that a new server cannot collide with its predecessor.
     state: Mutex<State>,
     pub unreachable: Unreachable,
 }
 
 struct State {
+    ports: Arc<Ports>,
     /// The job's first process, until it has ended.
     first: Option<Pid>,
     /// By home's port.
@@ -57,6 +58,8 @@ struct State {
     listeners: Vec<Arc<Listener>>,
     /// The home port that each of the job's ports has got last, if that differs.
     substitutes: HashMap<u16, u16>,
+    /// In a shell, the servers that a later port may be meant for.
+    servers: Vec<Server>,
 }
 
 /// A port at home that follows the servers on one of the job's.
@@ -71,12 +74,13 @@ struct Publication {
 impl Publishing {
     pub fn new(ports: &Ports, first: Pid) -> Self {
         Self {
-            ports: ports.clone(),
             state: Mutex::new(State {
+                ports: Arc::new(ports.clone()),
                 first: Some(first),
                 publications: HashMap::new(),
                 listeners: Vec::new(),
                 substitutes: HashMap::new(),
+                servers: Vec::new(),
             }),
             unreachable: Unreachable::default(),
         }
@@ -87,13 +91,8 @@ impl Publishing {
         self.state.lock().first
     }
 
-    fn named_ports(&self) -> impl Iterator<Item = &PortPair> {
-        let ports = &self.ports;
-        ports
-            .published
-            .iter()
-            .chain(&ports.on_demand)
-            .chain(&ports.at_home)
+    fn ports(&self) -> Arc<Ports> {
+        Arc::clone(&self.state.lock().ports)
     }
 
     /// Closes the ports that must not pass to the processes that outlast the first, and all if there are none.
@@ -181,7 +180,7 @@ fn close(listener: &Listener) -> io::Result<()> {
 
 /// Binds the ports of `--publish`.
 pub(super) fn start(init: &Arc<Init>) -> io::Result<()> {
-    for &pair in &init.publishing.ports.published {
+    for &pair in &init.publishing.ports().published {
         let (listener, _) = bind_at_home(init, pair.home).map_err(|errno| {
             let why = plain_error(errno);
             io::Error::other(format!("--publish {pair}: {why} at home; choose another port"))
@@ -224,16 +223,15 @@ pub(super) fn listen(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         return EXECUTE;
     };
 
-    let publishing = &init.publishing;
+    let ports = init.publishing.ports();
     let bound = net::getsockname(&socket)
         .ok()
         .and_then(|it| SocketAddr::try_from(it).ok());
     bound.inspect(|address| init.report(&FromInit::Listening(address.port())));
-    let is_unnamed = |address: &SocketAddr| publishing.named_ports().all(|pair| pair.job != address.port());
-    if let Some(address) = bound.filter(|it| !publishing.ports.is_automatic && is_unnamed(it)) {
+    if let Some(address) = bound.filter(|it| !ports.is_automatic && !is_named(&ports, it.port())) {
         unreachable::watch(init, call, &socket, address);
     }
-    if !publishing.ports.follows_servers() {
+    if !ports.follows_servers() && !init.is_shell {
         return EXECUTE;
     }
 
@@ -241,6 +239,29 @@ pub(super) fn listen(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     net::listen(&socket, call.arguments[1] as i32)?;
     let address = SocketAddr::try_from(net::getsockname(&socket)?)?;
     let server = || Server::new(&socket, address, (call.pid, call.arguments[0] as u32));
+    let ports = {
+        let mut state = init.publishing.state.lock();
+        state.servers.retain(Server::is_listening);
+        if init.is_shell && state.servers.len() < PUBLICATIONS_MAX {
+            state.servers.extend(server());
+        }
+        Arc::clone(&state.ports)
+    };
+    publish_server(init, address.port(), server, [&ports, &Ports::default()]);
+    SUCCESS
+}
+
+fn is_named(ports: &Ports, job_port: u16) -> bool {
+    ports.named().any(|pair| pair.job == job_port)
+}
+
+/// Publishes a server on the job's `port` in each way that `ports` has and `former` has not.
+fn publish_server(
+    init: &Arc<Init>,
+    port: u16,
+    server: impl Fn() -> io::Result<Server>,
+    [ports, former]: [&Ports; 2],
+) {
     let report = |pair: PortPair, outcome: Result<u16, Errno>| {
         init.report(&FromInit::Ports(match outcome {
             Ok(home) => PortReport::Published(PortPair { home, ..pair }),
@@ -248,25 +269,66 @@ pub(super) fn listen(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         }))
     };
 
-    let port = address.port();
-    for &pair in publishing.ports.on_demand.iter().filter(|pair| pair.job == port) {
-        let publish = |server| publishing.state.lock().publish(init, server, &[pair.home], false);
+    let is_new = |pair: &&PortPair| pair.job == port && !former.on_demand.contains(pair);
+    for &pair in ports.on_demand.iter().filter(is_new) {
+        let publish = |server| {
+            init.publishing
+                .state
+                .lock()
+                .publish(init, server, &[pair.home], false)
+        };
         report(pair, server().map_err(Errno::from).and_then(publish));
     }
 
-    if publishing.ports.is_automatic && is_unnamed(&address) {
+    let is_automatic = |ports: &Ports| ports.is_automatic && !is_named(ports, port);
+    if is_automatic(ports) && !is_automatic(former) {
         let outcome = server()
             .map_err(Errno::from)
-            .and_then(|server| publish_automatically(init, server));
+            .and_then(|server| publish_automatically(init, server, ports));
         if let Some(outcome) = outcome.transpose() {
             report(PortPair::same(port), outcome);
         }
     }
-    SUCCESS
+}
+
+/// Closes the publications that `ports` lacks, and starts those that it adds.
+pub(super) fn set_ports(init: &Arc<Init>, ports: Ports) -> io::Result<()> {
+    let (ports, mut state) = (Arc::new(ports), init.publishing.state.lock());
+    let former = std::mem::replace(&mut state.ports, Arc::clone(&ports));
+    let has_ended = |&home: &u16, it: &mut Publication| match it.is_automatic {
+        true => {
+            !ports.is_automatic
+                || ports.named().any(|pair| {
+                    pair.overlaps(PortPair {
+                        home,
+                        job: it.job_port,
+                    })
+                })
+        }
+        false => !ports.on_demand.contains(&PortPair {
+            home,
+            job: it.job_port,
+        }),
+    };
+    let ended = Vec::from_iter(state.publications.extract_if(has_ended));
+    ended.iter().try_for_each(|(_, it)| close(&it.listener))?;
+
+    state.servers.retain(Server::is_listening);
+    let servers = Vec::from_iter(state.servers.iter().flat_map(Server::try_clone));
+    drop(state);
+    for server in servers {
+        publish_server(
+            init,
+            server.address.port(),
+            || server.try_clone(),
+            [&ports, &former],
+        );
+    }
+    Ok(())
 }
 
 /// Returns home's port, or `None` if the server is not the running job's.
-fn publish_automatically(init: &Arc<Init>, mut server: Server) -> Result<Option<u16>, Errno> {
+fn publish_automatically(init: &Arc<Init>, mut server: Server, ports: &Ports) -> Result<Option<u16>, Errno> {
     let (publishing, port) = (&init.publishing, server.address.port());
     let mut state = publishing.state.lock();
     if !state.first.is_some_and(|first| server.belongs_to(first)) {
@@ -276,7 +338,7 @@ fn publish_automatically(init: &Arc<Init>, mut server: Server) -> Result<Option<
     // A port that the user has named at home is meant for another server, even while it is free.
     let mut candidates = Vec::from_iter(state.substitutes.get(&port).copied());
     candidates.extend([port, ANY_PORT]);
-    candidates.retain(|candidate| publishing.named_ports().all(|pair| pair.home != *candidate));
+    candidates.retain(|candidate| ports.named().all(|pair| pair.home != *candidate));
 
     let home = state.publish(init, server, &candidates, true)?;
     match home == port {

@@ -59,6 +59,14 @@ impl Server {
         })
     }
 
+    pub fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self {
+            watch: self.watch.try_clone()?,
+            link: self.link.clone(),
+            ..*self
+        })
+    }
+
     /// Returns false once the socket is known to be closed or shut down.
     pub fn is_listening(&self) -> bool {
         let is_closed = FdInfo::own(&self.watch).is_ok_and(|info| info.registrations().is_empty());

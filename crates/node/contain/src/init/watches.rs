@@ -30,7 +30,8 @@ use crate::messages::{ToRelay, WatchReport, WatchRequest};
 /// The default of `fs.inotify.max_queued_events`.
 const EVENTS_MAX: usize = 16384;
 const HEADER_BYTES: usize = size_of::<libc::inotify_event>();
-const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Watches turn caches off, so the next command in a shell should find them gone.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The channel to each instance's thread, by the inode of the members' socket.
 #[derive(Default)]

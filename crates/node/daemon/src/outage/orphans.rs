@@ -3,7 +3,7 @@
 //! A job is stuck if its threads stay asleep, each waiting for home or, without a timeout, for the others. Any other wait may
 //! end, so such a job stays, and is only described.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use afield_abi::syscalls;
 use afield_context::Context;
@@ -12,6 +12,7 @@ use afield_fuse_server::outage;
 use afield_fuse_server::outage::Subject;
 use afield_guests::contained::ToInit;
 use afield_link::contain::{ProjectRoot, SI_MEMBERS};
+use afield_link::undelivered::Job;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, CurrentCall, Stat, Status, call_now};
@@ -174,6 +175,19 @@ fn program_threads(context: &Context) -> BTreeMap<Pid, Vec<Thread>> {
         }
     }
     jobs
+}
+
+/// Returns the jobs whose programs have not all exited. A relay may stay after those, because it waits for home.
+pub fn unfinished_jobs(context: &Context) -> BTreeSet<Arc<Job>> {
+    let mut pids = context.guests.lock().pids();
+    pids.retain(|pid| {
+        context
+            .guests
+            .job(*pid)
+            .is_none_or(|job| job.processes().len() > 1)
+    });
+    let job_of = |pid| afield_context::receipts::job_of(context, pid);
+    pids.into_iter().filter_map(job_of).collect()
 }
 
 /// Returns the project of each contained job.

@@ -4,7 +4,6 @@
 //! process acknowledges each message with one byte.
 
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -32,7 +31,10 @@ impl From<InstallError> for SandboxError {
 
 /// Mounts the node's device and driver files in the sandbox. Runs in the sandbox's init process. The returned
 /// descriptors must stay open as long as the sandbox exists.
-pub(super) fn install(sources: Sources<'_>, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, SandboxError> {
+pub(super) fn install(
+    sources: Sources<'_>,
+    mut channel: &UnixStream,
+) -> Result<afield_devices::Parents, SandboxError> {
     channel
         .write_all(&[TAG])
         .and_then(|()| channel.read_exact(&mut [0]))

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 use afield_contain::storage::Sweeper;
-use afield_devices::{Loan, Sources};
+use afield_devices::{Loan, Parents, Sources};
 use afield_fuse_device::revalidator;
 use afield_guests::contained::translator;
 use afield_guests::sys::process;
@@ -225,7 +225,7 @@ fn serve(
     mut channel: &UnixStream,
     places: &SandboxDirectories,
     mut clocks: ChildClocks,
-    mut _parents: Vec<OwnedFd>,
+    mut _parents: Parents,
 ) -> Result<(), SandboxError> {
     let children = signals::child_descriptor().step("signalfd")?;
     let mut helper: Option<Helper> = None;
@@ -334,7 +334,9 @@ fn serve(
                 afield_contain::container::start(&settings, answers.into())
             }
             Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
-            Ok(Command::AttachVolumes(targets)) => _parents = volumes::attach_in_init(targets, answers),
+            Ok(Command::AttachVolumes(targets)) => {
+                _parents.of_volumes = volumes::attach_in_init(targets, answers)
+            }
             Ok(Command::Remount(path, mode)) => super::remounting::remount(path, mode, answers),
             Ok(Command::MakeDirectory(path)) => super::remounting::make_directory(path, answers),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,

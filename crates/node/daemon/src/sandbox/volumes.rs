@@ -49,6 +49,8 @@ enum Progress {
 pub enum ReplacementError {
     #[error("{} hides another mount, or a directory above it has changed", .0.display())]
     MountPoint(PathBuf),
+    #[error("a volume is in the same top-level directory as a driver's files")]
+    Driver,
     #[error("{0}")]
     Init(String),
     #[error(transparent)]
@@ -71,6 +73,9 @@ impl Sandbox {
             !tree.mounts.has_point_within(path) && is_secured(tree, path)
         })?;
         check(&new, |path| !tree.mounts.has_point_within(path))?;
+        if !tree.grafts.can_replace(&old, &new) {
+            return Err(ReplacementError::Driver);
+        }
 
         let mounts = loan.detach_with(|source| self.detach(source))?;
         remove_mount_points(&old, tree, files)?;
@@ -159,7 +164,7 @@ fn remove_mount_points(paths: &[&Path], tree: &Tree, files: &Arc<FuseServer>) ->
         }
     }
 
-    let grafts = tree.grafts.take();
+    let grafts = tree.grafts.take(paths);
     files.change_tree(|client| {
         for graft in grafts {
             client.uncover(graft.parent, &graft.name);

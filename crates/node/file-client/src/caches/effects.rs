@@ -45,6 +45,13 @@ pub enum ReplyEffect {
     Answer(InodeQuery, u64),
 }
 
+impl ReplyEffect {
+    /// Returns whether the reply is the entry `name`.
+    pub fn is_entry(&self, name: &[u8]) -> bool {
+        matches!(self, Self::Entry(Some(own)) if **own == *name)
+    }
+}
+
 pub fn reply_effect(request: &Request<'_>) -> ReplyEffect {
     parse_effect(request).unwrap_or(ReplyEffect::Nothing)
 }

@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Attributes, Opcode, SetAttributesRequest, set_flag};
 use afield_fuse_device::tables::{HashMap, HashSet};
-use afield_link::deferred::is_metadata;
-use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HELD, PostOpAttributes};
+use afield_link::areas::{Area, is_metadata};
+use afield_link::post_op::{
+    AREA, AWAITS_INDEX, DEFERRABLE, EMPTY, ENTRIES_WATCHED, HELD, PostOpAttributes, field,
+};
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Limit, Pid, Timer};
 
 use super::Caches;
 use super::touched::Modifications;
-use crate::inodes::InodeEvent;
 use crate::inodes::holding::{Held, Holder, Holding, HoldingEvent};
+use crate::inodes::{InodeEvent, Validity};
 use crate::request::Request;
 
 /// Duration of a lease to use space on a file system without waiting for home. Each creation renews it, as long as home
@@ -24,10 +26,10 @@ use crate::request::Request;
 const LEASE_DURATION: Timer = Timer::new("space-leases", Duration::from_secs(2), Duration::ZERO);
 
 /// How long after the end of its lease a holding is still used, for requests that need no space.
-const HOLDING_DURATION: Duration = Duration::from_secs(30);
+const HOLDING_DURATION: Timer = Timer::new("holdings", Duration::from_secs(30), Duration::from_secs(1));
 
 /// Maximum total number of inodes and names. All holdings end on overflow.
-const HELD_MAX: Limit = Limit::new(1 << 18, 12);
+const HELD_MAX: Limit = Limit::new(1 << 20, 12);
 
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
@@ -44,6 +46,8 @@ pub struct Creator {
 pub struct Holdings {
     /// By origin, the time until which guests may use space without waiting for home.
     leases: HashMap<u64, Instant>,
+    /// The same by [mount](Held::mount), for all that jobs hold there.
+    mount_leases: HashMap<u8, Instant>,
     /// The pairs of origins between which a link or a rename has succeeded, the lower first.
     joined: HashSet<[u64; 2]>,
     /// Whether any holding may have a [`Holder::Job`].
@@ -63,13 +67,38 @@ impl Caches {
     /// Returns the holding of `inode`, unless it has expired.
     pub fn recent(&self, inode: u64, now: Instant) -> Option<Held<'_>> {
         let held = self.holding(inode)?;
-        (now < *self.holdings.leases.get(&held.origin)? + HOLDING_DURATION).then_some(held)
+        (now < self.lease_end(held)? + HOLDING_DURATION.get()).then_some(held)
     }
 
     /// Returns the holding of `inode` if guests may use space on its file system.
     pub fn leased(&self, inode: u64, now: Instant) -> Option<Held<'_>> {
         let held = self.holding(inode)?;
-        (now < *self.holdings.leases.get(&held.origin)?).then_some(held)
+        (now < self.lease_end(held)?).then_some(held)
+    }
+
+    fn lease_end(&self, held: Held<'_>) -> Option<Instant> {
+        let mount = || self.holding(held.origin).filter(Held::is_delegated)?.mount();
+        let shared = || {
+            self.holdings
+                .mount_leases
+                .get(&mount().filter(|_| held.is_delegated())?)
+        };
+        self.holdings.leases.get(&held.origin).max(shared()).copied()
+    }
+
+    /// Begins or renews the lease of `origin`, and of its mount.
+    fn lease(&mut self, origin: u64, now: Instant) {
+        let (end, mount) = (
+            now + LEASE_DURATION.get(),
+            self.holding(origin).and_then(|it| it.mount()),
+        );
+        self.holdings.leases.insert(origin, end);
+        self.holdings.mount_leases.extend(mount.map(|mount| (mount, end)));
+    }
+
+    /// Returns the area of a held inode. Any other counts as one of a checkout's files.
+    pub fn area(&self, inode: u64) -> Area {
+        self.holding(inode).map_or(Area::Files, |it| it.area)
     }
 
     /// Returns the holding of `inode` if `holder` has that.
@@ -104,10 +133,21 @@ impl Caches {
     }
 
     /// Begins the holding of an inode that a guest has created in `parent`. A directory must still be empty.
-    pub fn hold_new(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: &Attributes) {
+    pub fn hold_new(
+        &mut self,
+        (parent, name): (u64, &[u8]),
+        inode: u64,
+        holder: Holder,
+        attributes: &Attributes,
+    ) {
         let flags = self.holding(parent).map_or(0, |it| it.flags);
-        let mut holding = Holding::new(Some(holder), self.origin(parent));
-        holding.is_new = true;
+        let area = match (holder, attributes.mode & libc::S_IFMT) {
+            (Holder::Job(_), libc::S_IFDIR) => self.area(parent).child(name),
+            _ => Some(self.area(parent)),
+        };
+        let mut holding = Holding::new(Some(area.map_or(Holder::Nobody, |_| holder)), self.origin(parent));
+        (holding.is_new, holding.area) = (true, area.unwrap_or_default());
+        holding.awaits_index = self.holding(parent).is_some_and(|it| it.awaits_index);
         self.begin_holding(inode, holding, attributes);
         self.update_holding(inode, HoldingEvent::Flags(flags));
     }
@@ -115,6 +155,7 @@ impl Caches {
     /// Begins the holding of an older file in `parent`, which `holder` holds. Its extended attributes are unknown.
     pub fn adopt(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: &Attributes) {
         let mut holding = Holding::new(Some(holder), self.origin(parent));
+        holding.area = self.area(parent);
         holding.keeps_dates = self.holding(parent).is_some_and(|it| it.keeps_dates);
         self.begin_holding(inode, holding, attributes);
     }
@@ -158,7 +199,7 @@ impl Caches {
 
     pub(super) fn end_holdings(&mut self) {
         let all = &mut self.holdings;
-        (all.leases, all.joined, all.has_delegations) = Default::default();
+        (all.leases, all.mount_leases, all.joined, all.has_delegations) = Default::default();
         self.inodes.apply_to_all(&InodeEvent::Released);
     }
 
@@ -177,9 +218,14 @@ impl Caches {
 
     /// Returns whether a request may move held directories out of the tree that the user has named.
     fn may_leave_tree(&self, touched: &Modifications) -> bool {
-        let is_inside =
-            |(directory, name): &(u64, Box<[u8]>)| self.job_of(*directory).is_some() && !is_metadata(name);
-        let is_file = |inode| self.holding(inode).is_some_and(|it| it.kind() != libc::S_IFDIR);
+        let is_inside = |(directory, name): &(u64, Box<[u8]>)| {
+            self.job_of(*directory).is_some() && self.area(*directory) == Area::Files && !is_metadata(name)
+        };
+        // An inode's type outlasts its other attributes.
+        let is_file = |inode| {
+            let last = self.inodes.get(inode).attributes(Validity::Stale, None);
+            last.is_some_and(|it| !matches!(it.mode & libc::S_IFMT, 0 | libc::S_IFDIR))
+        };
         let is_rename = touched.names().len() == 2;
         self.holdings.has_delegations
             && is_rename
@@ -219,11 +265,12 @@ impl Caches {
         }
     }
 
-    /// Handles home's reply to a request in `directory` for which the guest has waited, and which was sent at the logical time
+    /// Handles home's reply to a request for `name` in `directory`, for which the guest has waited, and which was sent at the logical time
     /// `sent_at`. `fresh` holds those of the attributes in `all` that no concurrent request has made stale.
     pub fn replied(
         &mut self,
         (opcode, directory, creator): (Opcode, u64, Option<Creator>),
+        name: &[u8],
         (all, fresh): (&[PostOpAttributes], &[&PostOpAttributes]),
         names: Vec<Box<[u8]>>,
         (sent_at, now): (u64, Instant),
@@ -251,13 +298,13 @@ impl Caches {
         match opcode {
             // A file that is not empty was there before.
             Create if new.attributes.size == 0 => {
-                self.hold_new((directory, new.inode), holder, &new.attributes)
+                self.hold_new((directory, name), new.inode, holder, &new.attributes)
             }
             Link => self.join([directory, new.inode]),
-            SymbolicLink => self.hold_new((directory, new.inode), holder, &new.attributes),
+            SymbolicLink => self.hold_new((directory, name), new.inode, holder, &new.attributes),
             MakeDirectory if new.flags & HELD != 0 => self.update_holding(new.inode, HoldingEvent::Made),
             MakeDirectory if is_usable(new) => {
-                self.hold_new((directory, new.inode), holder, &new.attributes);
+                self.hold_new((directory, name), new.inode, holder, &new.attributes);
                 self.update_lease(new, now);
             }
             _ => {}
@@ -267,10 +314,14 @@ impl Caches {
     fn hold(&mut self, given: &PostOpAttributes, names: &[Box<[u8]>], job: Pid, now: Instant) {
         let directory = given.inode;
         let origin = self.origin(directory);
-        let holding = Holding::new(Some(Holder::Job(job)), origin);
+        let Some(area) = Area::from_wire(field(given.flags, AREA)) else {
+            return;
+        };
+        let mut holding = Holding::new(Some(Holder::Job(job)), origin);
+        (holding.area, holding.awaits_index) = (area, given.flags & AWAITS_INDEX != 0);
         self.begin_holding(directory, holding, &given.attributes);
         self.update_holding(directory, HoldingEvent::Flags(given.flags));
-        self.holdings.leases.insert(origin, now + LEASE_DURATION.get());
+        self.lease(origin, now);
         for name in names {
             self.update_holding(directory, HoldingEvent::Added(name));
         }
@@ -301,13 +352,14 @@ impl Caches {
                     self.begin_holding(inode, Holding::new(None, inode), &directory.attributes);
                 }
                 self.update_holding(inode, HoldingEvent::Flags(directory.flags));
-                self.holdings
-                    .leases
-                    .insert(origin.unwrap_or(inode), now + LEASE_DURATION.get());
+                self.lease(origin.unwrap_or(inode), now);
             }
             _ => {
                 // The file system may be filling up.
-                if let Some(until) = origin.and_then(|origin| self.holdings.leases.get_mut(&origin)) {
+                let mount = self.holding(inode).and_then(|it| it.mount());
+                let shared = mount.and_then(|mount| self.holdings.mount_leases.get_mut(&mount));
+                let own = origin.and_then(|origin| self.holdings.leases.get_mut(&origin));
+                for until in own.into_iter().chain(shared) {
                     *until = now.min(*until);
                 }
                 self.end_holding(inode);

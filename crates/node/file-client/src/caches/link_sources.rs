@@ -11,6 +11,9 @@ use afield_linux::Timer;
 
 const IDLE_TIME_MAX: Timer = Timer::new("link-sources", Duration::from_secs(3), Duration::ZERO);
 
+/// After this many links in a row that have found no source, those that the node has are probably the wrong ones.
+const MISSES_MAX: usize = 16;
+
 #[derive(Debug, Default)]
 pub struct LinkSources {
     /// The mount of each source, by inode ID.
@@ -22,6 +25,9 @@ pub struct LinkSources {
     is_full: bool,
     /// When a source was last used, or the first one arrived. `None` if there is nothing to return.
     used: Option<Instant>,
+    /// The number of deferred links, and that of the others since the last of them.
+    uses: usize,
+    misses: usize,
 }
 
 impl LinkSources {
@@ -46,7 +52,7 @@ impl LinkSources {
     }
 
     pub fn note_use(&mut self, now: Instant) {
-        self.used = Some(now);
+        (self.used, self.uses, self.misses) = (Some(now), self.uses + 1, 0);
     }
 
     pub fn forget(&mut self, inode: u64) {
@@ -62,9 +68,12 @@ impl LinkSources {
         (now >= self.used? + IDLE_TIME_MAX.get()).then(|| self.give_up())
     }
 
-    /// Gives all sources up if they keep home from sending `inode`, which a guest is about to link.
+    /// Gives all sources up if they keep home from sending `inode`, which a guest is about to link. While most are unused, others
+    /// would be no better.
     pub fn make_room(&mut self, inode: u64) -> Option<Delegation> {
-        (self.is_full && self.mount(inode).is_none()).then(|| self.give_up())
+        let is_miss = self.is_full && self.mount(inode).is_none();
+        self.misses += usize::from(is_miss);
+        (is_miss && (4 * self.uses >= self.mounts.len() || self.misses >= MISSES_MAX)).then(|| self.give_up())
     }
 
     fn give_up(&mut self) -> Delegation {
@@ -80,6 +89,29 @@ impl LinkSources {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unused_sources_are_kept_until_they_seem_wrong() {
+        let now = Instant::now();
+        for (uses, expected) in [(0, MISSES_MAX), (25, 1)] {
+            let mut sources = LinkSources::default();
+            for number in 1..=100 {
+                let (inode, mount, is_last) = (number, 1, number == 100);
+                sources.insert(
+                    LinkSource {
+                        inode,
+                        number,
+                        mount,
+                        is_last,
+                    },
+                    true,
+                    now,
+                );
+            }
+            (0..uses).for_each(|_| sources.note_use(now));
+            assert_eq!((1..).find(|_| sources.make_room(101).is_some()), Some(expected));
+        }
+    }
 
     #[test]
     fn a_return_covers_the_sources_that_it_has_overtaken() {

@@ -151,9 +151,8 @@ pub struct OpenFileCache {
     /// The number of opens so far.
     last: AtomicU64,
     now: u64,
-    /// If true, home is asked to close a file as soon as no guest has it open. If false, the file stays open
-    /// at home for reuse.
-    at_once: bool,
+    /// Whether a guest watches for the opens of any file. No handle is then reopened in advance, or taken back after a lock.
+    pub is_watched: bool,
 }
 
 impl OpenFileCache {
@@ -173,7 +172,7 @@ impl OpenFileCache {
     }
 
     fn lasting(&self, number: u64) -> Option<&CachedHandle> {
-        if self.at_once || self.local.contains_key(&number) {
+        if self.local.contains_key(&number) {
             return None;
         }
         self.held.get(&self.find(number)?.home).filter(|held| !held.ended)
@@ -312,7 +311,7 @@ impl OpenFileCache {
 
     /// Returns whether the cache wants the handle `home` of `inode` back from the open file that [owns](Self::own) it.
     pub fn is_lent(&self, inode: u64, home: u64) -> bool {
-        !self.at_once && self.lent.get(&inode) == Some(&home)
+        !self.is_watched && self.lent.get(&inode) == Some(&home)
     }
 
     /// Caches a lent handle again if home has found that it `is_reusable`. Returns it if home must close it instead.
@@ -353,17 +352,6 @@ impl OpenFileCache {
         Some((home, way))
     }
 
-    /// Stops keeping unused files open at home for reuse. From now on, home closes a file as soon as no guest
-    /// has it open. This is needed when a guest watches for `inotify` close events.
-    pub fn close_at_once(&mut self) {
-        self.at_once = true;
-    }
-
-    /// Undoes [`close_at_once`](Self::close_at_once).
-    pub fn keep_again(&mut self) {
-        self.at_once = false;
-    }
-
     /// Records that one open file has stopped using the cached file handle `home`. Returns the handle if it
     /// should now be closed at home.
     fn drop_reference(&mut self, home: u64) -> Option<HandleToClose> {
@@ -371,7 +359,6 @@ impl OpenFileCache {
         self.remove_user(held);
         match (held.users.load(Relaxed), held.ended) {
             (0, true) => self.drop_held(home),
-            (0, false) if self.at_once => self.end(home),
             _ => None,
         }
     }
@@ -515,7 +502,7 @@ impl OpenFileCache {
 
     /// Returns the dormant files to reopen because a guest's open of `way` has missed the cache.
     pub fn wake(&mut self, way: OpenKey) -> Vec<OpenKey> {
-        let Some(order) = self.remove_dormant(way).filter(|_| !self.at_once) else {
+        let Some(order) = self.remove_dormant(way).filter(|_| !self.is_watched) else {
             return Vec::new();
         };
 
@@ -576,18 +563,6 @@ mod tests {
         flags: 0,
         directory: false,
     };
-
-    #[test]
-    fn watched_file_closes_with_its_last_user() {
-        let mut opens = OpenFileCache::default();
-        let first = opens.hold(WAY, 40).unwrap();
-        opens.close_at_once();
-        let second = opens.open(WAY).unwrap();
-        assert_eq!(opens.release(first), Ok(None));
-        assert_eq!(opens.release(second), Ok(Some((40, WAY))));
-        assert_eq!(opens.open(WAY), None);
-        assert!(opens.held.is_empty() && opens.active.is_empty());
-    }
 
     #[test]
     fn cached_handle_is_reused_until_invalidated() {
@@ -662,7 +637,7 @@ mod tests {
             |opens| drop(opens.invalidate(7)),
             |opens| drop(opens.invalidate_all()),
             |opens| assert!(opens.hold(WAY, 41).is_some()),
-            OpenFileCache::close_at_once,
+            |opens| opens.is_watched = true,
         ];
         for event in events {
             let mut opens = lend();

@@ -1,9 +1,10 @@
 //! The stages that answer questions about names and inodes from the caches.
 
 use afield_abi::fuse::{
-    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, EntryReply, ROOT_INODE, RequestHeader,
+    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, EntryReply, Opcode, ROOT_INODE, RequestHeader,
 };
 use afield_fuse_device::connections::connection_of;
+use afield_link::areas::Area;
 use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::FOREVER_SECONDS;
 use zerocopy::IntoBytes;
@@ -12,13 +13,10 @@ use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use super::{CallKind, Caller, Client, Question};
 use crate::attribute_changes::is_idle_truncation;
-use crate::caches::effects::note_entry;
+use crate::caches::effects::{note_entry, reply_effect};
 use crate::caches::holdings::is_ordinary;
-use crate::inodes::answers::InodeQuery;
+use crate::inodes::answers::{BYTECODE_CACHE, InodeQuery};
 use crate::request::{basic_reply, data_reply, lasting_entry};
-
-/// A directory that is never a lock. pytest tries to make it for each module.
-const BYTECODE_CACHE: &[u8] = b"__pycache__";
 
 fn is_directory(attributes: &Attributes) -> bool {
     attributes.mode & libc::S_IFMT == libc::S_IFDIR
@@ -69,7 +67,15 @@ impl Client {
         if !is_held(directory) && !is_held(entry.inode) {
             return None;
         }
+        let may_be_lock = caches.area(directory) != Area::Files && !is_held(entry.inode);
         entry.attributes = self.known(entry.inode).filter(|it| !is_directory(it))?;
+        if may_be_lock {
+            match exchange.context.call {
+                None => return Some(Step::Ask(Question::Call)),
+                Some(CallKind::ChangesByPath) => {}
+                Some(_) => return None,
+            }
+        }
         if entry.attributes.inode & ASSIGNED != 0 {
             match exchange.context.call {
                 None => return Some(Step::Ask(Question::Call)),
@@ -97,7 +103,10 @@ impl Client {
 
         let inode = self.caches.kernel_cache.cached_entry(directory, name)?;
         let attributes = self.known_or_held(inode)?;
-        if !is_directory(&attributes) || self.is_anchored(directory, name) {
+        if !is_directory(&attributes)
+            || self.is_anchored(directory, name)
+            || self.caches.area(directory) != Area::Files
+        {
             return None;
         }
 
@@ -106,6 +115,26 @@ impl Client {
             Some(CallKind::MakesDirectory) => self.answer_lookup(exchange, &lasting_entry(inode, attributes)),
             Some(_) => None,
         }
+    }
+
+    /// Answers the lookup and the `mkdir` with which Python tries again to cache bytecode where home has refused that.
+    pub(super) fn refuse_bytecode_cache(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (directory, name) = (exchange.inode(), Some(BYTECODE_CACHE));
+        let errno = self.inode(directory).answer(&InodeQuery::BytecodeCache)?;
+        let is_absent = self.caches.kernel_cache.lasting_entry(directory, BYTECODE_CACHE) == Some(0);
+        if !is_absent
+            || !reply_effect(&exchange.request).is_entry(BYTECODE_CACHE)
+            || !self.has_service_credentials(&exchange.request.header)
+        {
+            return None;
+        }
+
+        if exchange.request.opcode == Opcode::MakeDirectory {
+            return exchange.fail(errno);
+        }
+        let mut entry = lasting_entry(0, Attributes::default());
+        note_entry(&mut self.caches.kernel_cache, directory, name, &mut entry, false);
+        exchange.answer(entry.as_bytes())
     }
 
     pub(super) fn look_up_fixed(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

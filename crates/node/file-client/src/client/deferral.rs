@@ -12,7 +12,7 @@
 //! | `unlink`, `rmdir` | if it has created the file | if it holds the directory |
 //! | `rename` | the same, for a file and a free name | if it holds both directories; a directory moves like a new one |
 //!
-//! A job also waits for [contested](crate::caches::contests) names, and while home has been silent for a second.
+//! In git's metadata, [fewer](super::repositories) are deferred. A job also waits for [contested](crate::caches::contests) names, and while home has been silent for a second.
 //!
 //! A request [claims](CLAIMS_NAME) the name of an exclusive creation, a directory, a link, a file that it renames and has not made,
 //! and a file that it removes and that may be empty. Any other removal may be a claim too, but the call does not show that.
@@ -41,9 +41,10 @@ use afield_abi::fuse::{
 use afield_abi::repositories::is_marker;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::Contents;
+use afield_link::areas::{Area, is_metadata};
 use afield_link::deferred::{
     ASSIGNED, CLAIMS_NAME, CLAIMS_NEW_NAME, DATED, DEFERRED, HOLDS, LINKS_MAX, LINKS_SOURCE, Scope, Subjects,
-    assigned_id, is_metadata,
+    assigned_id,
 };
 use afield_link::post_op::{DEFERRABLE, EMPTY, OPENS, OPENS_UNIT, PostOpAttributes, field};
 use afield_link::shortcuts::Shortcut;
@@ -96,6 +97,7 @@ struct Deferral<'a, 'b> {
     client: &'a mut Client,
     request: &'a Request<'b>,
     holder: Holder,
+    area: Area,
     /// Whether the request is [for a leased database's journal](Client::is_for_journal).
     is_companion: bool,
     /// The names and inodes that the request modifies.
@@ -123,9 +125,9 @@ impl Deferral<'_, '_> {
         self.held(inode).is_some_and(|record| record.is_new)
     }
 
-    /// Sets `bit` in the request if it `is_claim`. A build step claims nothing.
+    /// Sets `bit` in the request if it `is_claim`. A build step claims nothing, nor does git.
     fn claim(&mut self, bit: u16, is_claim: bool) {
-        if is_claim && self.is_delegated() {
+        if is_claim && self.is_delegated() && self.area == Area::Files {
             self.header.padding |= bit;
         }
     }
@@ -179,7 +181,7 @@ impl Deferral<'_, '_> {
         self.client.assume(inode, &attributes, Validity::Size);
         let caches = &mut self.client.caches;
         caches.update_holding(directory, HoldingEvent::Added(name));
-        caches.hold_new((directory, inode), self.holder, &attributes);
+        caches.hold_new((directory, name), inode, self.holder, &attributes);
 
         let mut entry = lasting_entry(inode, attributes);
         note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
@@ -595,7 +597,9 @@ impl Client {
         let opens = matches!(request.opcode, Opcode::Create | Opcode::Open);
         let effect = reply_effect(request);
         let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
+        let area = self.caches.area(request.header.inode);
         let must_wait = exchange.context.is_retained
+            || is_delegated && !self.is_uncontested_in(area, holder, (request, &effect))
             || !touched.modifies_anything()
             || touched.is_all()
             || self.caches.holdings.is_out_of_order
@@ -620,6 +624,7 @@ impl Client {
             client: self,
             request,
             holder,
+            area,
             touched,
             header,
             body: request.body().to_vec(),
@@ -718,7 +723,8 @@ impl Client {
         let is_silent =
             self.table.deferred_count() > 0 && self.now - self.unconfirmed_since > SILENCE_MAX.get();
         let is_contested = |(directory, name): &(u64, Box<[u8]>)| {
-            self.caches.contests.must_wait((*directory, name), job, self.now)
+            self.caches.area(*directory) == Area::Files
+                && self.caches.contests.must_wait((*directory, name), job, self.now)
         };
         touched.names().iter().any(is_contested)
             || is_silent

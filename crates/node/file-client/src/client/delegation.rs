@@ -3,6 +3,7 @@
 use afield_abi::fuse::{
     AccessRequest, LinkRequest, Opcode, OpenRequest, RequestHeader, WriteRequest, write_flag,
 };
+use afield_link::areas::Area;
 use afield_link::deferred::{Delegation, HOLDS, Scope, WANTS_DIRECTORY, WANTS_SPARES};
 use afield_link::post_op::{self, HELD};
 use afield_link::shortcuts::Shortcut;
@@ -106,13 +107,19 @@ impl Client {
             let (directory, bit) = (request.header.inode, |is_set, bit| if is_set { bit } else { 0 });
             let wants_spares = matches!(request.opcode, Opcode::Create | Opcode::MakeDirectory)
                 && self.uses(Shortcut::SpareInodes)
+                && caches.area(directory) == Area::Files
                 && self.spares.wants_first(caches.origin(directory));
+            // Only a creation renews the lease by itself. Any other change does so by getting the directory again.
+            let is_usable = match request.opcode {
+                Opcode::Unlink | Opcode::RemoveDirectory => caches.recent(directory, self.now).is_some(),
+                Opcode::Rename | Opcode::Rename2 => caches.leased(directory, self.now).is_some(),
+                _ => true,
+            };
             return HOLDS
-                | bit(!caches.holds(directory, job), WANTS_DIRECTORY)
+                | bit(!is_usable || !caches.holds(directory, job), WANTS_DIRECTORY)
                 | bit(wants_spares, WANTS_SPARES);
         }
 
-        // Only creations renew a lease.
         let is_usable =
             |directory| caches.holds(directory, job) && caches.leased(directory, self.now).is_some();
         match self.opened_for_writing(request) {

@@ -39,9 +39,11 @@ mod queries;
 mod reads;
 mod record;
 mod replies;
+mod repositories;
 mod stages;
 mod status;
 mod wal_headers;
+mod watchers;
 mod writes;
 mod xattrs;
 
@@ -141,6 +143,8 @@ pub struct Client {
     readers: HashSet<u64>,
     /// The inode and handle of each open file that had a writer at home when it was opened.
     written_elsewhere: BTreeSet<(u64, u64)>,
+    /// The `inotify` instances with watches, by handle.
+    watchers: HashMap<u64, watchers::Watcher>,
     /// The directory and name under which each inode was found while the sandbox's mounts were made.
     mount_entries: HashMap<u64, (u64, Box<[u8]>)>,
     /// Whether the sandbox's first mounts are complete.
@@ -186,6 +190,7 @@ impl Client {
             wal_headers: wal_headers::WalHeaders::default(),
             readers: HashSet::default(),
             written_elsewhere: BTreeSet::new(),
+            watchers: HashMap::default(),
             mount_entries: HashMap::default(),
             has_mounted: false,
             lost_names: HashMap::default(),

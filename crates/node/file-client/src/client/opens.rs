@@ -108,6 +108,7 @@ impl Client {
                 self.uses(Shortcut::LocalClose)
                     && opens.stays_open(handle)
                     && !self.locks.has_inode(request.header.inode)
+                    && !self.is_reading_watched(request.header.inode)
             }
             (Opcode::Ioctl, Some(_)) => request
                 .record::<IoctlRequest>()
@@ -458,7 +459,11 @@ impl Client {
 
     /// Releases a handle of the node. Home sees the request only if its own handle is not shared.
     pub(super) fn release_shared(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        match self.caches.opens.release(local_handle(&exchange.request)?) {
+        let handle = local_handle(&exchange.request)?;
+        if self.is_reading_watched(exchange.inode()) {
+            self.drop_handles(exchange.inode());
+        }
+        match self.caches.opens.release(handle) {
             Ok(unused) => {
                 self.close(unused);
                 exchange.answer(&[])

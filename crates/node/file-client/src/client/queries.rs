@@ -8,7 +8,6 @@ use afield_fuse_device::owners::Owner;
 use super::Client;
 use crate::caches::effects::ReplyEffect;
 use crate::caches::opens::{ExclusiveHandle, LOCAL};
-use crate::inodes::InodeEvent;
 use crate::table::Forwarded;
 
 impl Client {
@@ -120,23 +119,5 @@ impl Client {
     /// Takes the inodes of the prefetched files that guests have used. Home prefetches those again next time.
     pub fn take_opened(&mut self) -> Vec<u64> {
         self.caches.prefetched.take_opened()
-    }
-
-    /// Disables the caching that would hide or delay `inotify` events, which home's kernel generates. Call before a
-    /// guest adds a watch. `reading` is true if that covers open, read or close events.
-    pub fn add_watch(&mut self, reading: bool) {
-        self.caches.written.disable();
-        self.dates.has_watches = true;
-        if reading {
-            self.caches.opens.close_at_once();
-        }
-    }
-
-    /// Forgets the watches of earlier guests, and the predictions that they have seen. Call when none of them is left.
-    pub fn forget_watches(&mut self) {
-        self.caches.inodes.apply_to_all(&InodeEvent::Restamped);
-        self.caches.written.enable();
-        self.dates.has_watches = false;
-        self.caches.opens.keep_again();
     }
 }

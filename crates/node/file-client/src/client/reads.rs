@@ -63,7 +63,7 @@ impl Client {
     pub(super) fn read_contents(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (is_used, looks_ahead) = (self.uses(Shortcut::Contents), self.uses(Shortcut::ChunksAhead));
         let contents = self.contents.as_mut().filter(|_| is_used)?;
-        let read = contents.begin_read(&exchange.request)?;
+        let mut read = contents.begin_read(&exchange.request)?;
         if let Some(bytes) = contents.take_warning(exchange.inode()) {
             let pid = exchange.pid();
             self.events.push(Event::TooLarge { pid, bytes });
@@ -74,6 +74,7 @@ impl Client {
             record: exchange.request.record().ok()?,
             job: exchange.context.caller.map_or(Pid::NONE, |caller| caller.job),
         };
+        read.job = reader.job;
         let forwarded = exchange.forwarded.take()?;
         contents.schedule.adopt(read.version(), reader.job);
         let ahead = if looks_ahead {
@@ -126,7 +127,10 @@ impl Client {
             }
             waits => {
                 match waits {
-                    contents::Step::Load(load) => self.events.push(Event::Load(load)),
+                    contents::Step::Load(mut load) => {
+                        load.job = read.job;
+                        self.events.push(Event::Load(load));
+                    }
                     contents::Step::Query(query) => {
                         let parsed = Request::parse(&mut request)?;
                         let handle = parsed.record::<ReadRequest>().ok()?.handle;
@@ -238,6 +242,14 @@ impl Client {
             LoadPurpose::Fetch { reader, .. } => missing
                 .into_iter()
                 .for_each(|fetch| self.queue_fetch(fetch, reader)),
+        }
+    }
+
+    /// Looks on the disk again for the chunks that wait for the link, because a download has stored some.
+    pub fn handle_downloaded(&mut self) {
+        let queued = self.contents.as_mut().map(|it| it.schedule.take_queued());
+        for (fetch, reader) in queued.unwrap_or_default() {
+            self.fetch(fetch, reader, false);
         }
     }
 

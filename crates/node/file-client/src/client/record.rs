@@ -7,7 +7,8 @@ use afield_abi::fuse::{
 use afield_fuse_device::OWN_DEVICES;
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::kernel_cache::{Contents, Invalidation};
-use afield_link::deferred::{ASSIGNED, is_metadata};
+use afield_link::areas::is_metadata;
+use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{ENTRIES_WATCHED, HELD, PostOpAttributes, WRITABLE};
 use afield_linux::{Errno, Pid};
@@ -15,6 +16,7 @@ use zerocopy::FromBytes;
 
 use super::{Client, HomeReply, is_reading, proc_sizes};
 use crate::caches::effects::ReplyEffect;
+use crate::inodes::answers::{BYTECODE_CACHE, InodeQuery};
 use crate::inodes::holding::HoldingEvent;
 use crate::inodes::status::birth_in;
 use crate::inodes::{Cause, InodeEvent};
@@ -54,8 +56,14 @@ impl Client {
             creator.job = if may_hold { creator.job } else { Pid::NONE };
             creator
         });
-        self.caches
-            .replied((sent.opcode, inode, creator), after, names, (sent.sent_at, now));
+        let name = sent.touched.names().first().map_or(&[][..], |(_, name)| name);
+        self.caches.replied(
+            (sent.opcode, inode, creator),
+            name,
+            after,
+            names,
+            (sent.sent_at, now),
+        );
         let origin = self.caches.origin(inode);
         self.spares
             .received_first(origin, &reply.after.spares, (sent.sent_at, now));
@@ -63,6 +71,9 @@ impl Client {
             self.resume_prefetch(inode, sent.sent_at);
         }
 
+        if !passing {
+            self.record_refusal(sent, reply.error);
+        }
         self.touch(&sent.touched);
         if is_reading(sent.opcode) && !sent.is_prefetched {
             self.caches.read(inode);
@@ -172,6 +183,22 @@ impl Client {
             self.caches.cache_post_op(after, (sent.sent_at, now));
         }
         invalidations
+    }
+
+    /// Caches that a directory has refused Python's cache of bytecode.
+    fn record_refusal(&mut self, sent: &Forwarded, error: i32) {
+        if sent.opcode == Opcode::MakeDirectory
+            && error == -libc::EACCES
+            && sent.is_like_service
+            && sent.effect.is_entry(BYTECODE_CACHE)
+            && self.caches.is_fresh(sent.inode, sent.sent_at)
+            && self.caches.kernel_cache.is_watched(sent.inode)
+        {
+            self.apply(
+                sent.inode,
+                InodeEvent::Answered(InodeQuery::BytecodeCache, Errno::EACCES),
+            );
+        }
     }
 
     /// Begins to keep the data that guests write to a file that home has opened, if its reply allows that.

@@ -62,7 +62,7 @@ impl Exchange<'_, '_> {
     }
 }
 
-type Handler = fn(&mut Client, &mut Exchange<'_, '_>) -> Option<Step>;
+pub(super) type Handler = fn(&mut Client, &mut Exchange<'_, '_>) -> Option<Step>;
 
 struct Stage {
     /// The switch and the counter. `None` for a stage that correctness depends on, or that counts for itself.
@@ -140,6 +140,7 @@ const STAGES: &[Stage] = {
         always(&[Release, ReleaseDirectory], Client::release_shared),
         shortcut(S::Queries, &[ReadLink], Client::read_link),
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
+        shortcut(S::Queries, &[Lookup, MakeDirectory], Client::refuse_bytecode_cache),
         shortcut(S::Queries, &[ListExtended], Client::list_no_xattrs),
         shortcut(S::FreeSpace, &[FileSystem], Client::describe_file_system),
         shortcut(S::NewFiles, &[Read], Client::read_written),
@@ -324,6 +325,7 @@ impl Client {
             thread: header.pid,
             opcode,
             inode: header.inode,
+            is_like_service,
             is_mounter: context.is_mounter,
             is_building: context.is_building,
             creator: caller.map(Caller::creator),

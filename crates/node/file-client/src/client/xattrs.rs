@@ -8,12 +8,12 @@ use afield_link::shortcuts::Shortcut;
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
-use super::stages::{Exchange, Step};
+use super::stages::{Exchange, Handler, Step};
 use super::{Caller, Client, RequestContext};
 use crate::caches::prefetch::PrefetchKey;
 use crate::inodes::InodeEvent;
 use crate::inodes::answers::InodeQuery;
-use crate::inodes::holding::ACCESS_ACL;
+use crate::inodes::holding::{ACCESS_ACL, DEFAULT_ACL};
 use crate::request::{Request, encode};
 
 /// Returns the permissions for which an ACL stands, if it has only the entries for the owner, the group and others.
@@ -66,13 +66,26 @@ impl Client {
         }
     }
 
-    /// Sets the ACL of a file that a guest has created and has open, if that amounts to a `chmod`. The kernel's
+    /// Returns whether removing the default ACL of a new directory succeeds without an effect. Some file systems set the ctime and
+    /// report a change even then, so another change must be on its way that does the same.
+    pub fn is_idle_acl_removal(&self, inode: u64) -> bool {
+        let held = self.caches.recent(inode, self.now);
+        held.is_some_and(|it| it.lacks_xattr(DEFAULT_ACL) && it.mount().is_some())
+            && self.uses(Shortcut::DeferredAttributes)
+            && self.table.has_deferred(inode)
+    }
+
+    /// Sets the ACL of a new directory, or of a new file that a guest has open, if that amounts to a `chmod`. The kernel's
     /// attributes of `inode` are then stale. Returns `None` if home must execute the call.
     pub fn set_acl(&mut self, caller: Caller, inode: u64, acl: &[u8]) -> Option<()> {
         let (held, mode) = (self.caches.recent(inode, self.now)?, mode_of(acl)?);
         // Unlike `chmod`, the call would keep the set-ID bits.
         let is_plain = held.attributes.mode & 0o7000 == 0;
-        if !is_plain || !held.lacks_xattr(ACCESS_ACL) || !self.uses(Shortcut::AttributesBehind) {
+        let (shortcut, stage): (_, Handler) = match held.kind() {
+            libc::S_IFDIR => (Shortcut::DeferredAttributes, Self::defer),
+            _ => (Shortcut::AttributesBehind, Self::set_behind),
+        };
+        if !is_plain || !held.lacks_xattr(ACCESS_ACL) || !self.uses(shortcut) {
             return None;
         }
 
@@ -87,16 +100,19 @@ impl Client {
             mode,
             ..SetAttributesRequest::default()
         };
-        self.set_behind(&mut Exchange {
-            request: Request::parse(&mut encode(header, &[set.as_bytes()]))?,
-            context: &mut RequestContext {
-                caller: Some(caller),
-                ..RequestContext::default()
+        stage(
+            self,
+            &mut Exchange {
+                request: Request::parse(&mut encode(header, &[set.as_bytes()]))?,
+                context: &mut RequestContext {
+                    caller: Some(caller),
+                    ..RequestContext::default()
+                },
+                ioctl: None,
+                forwarded: None,
             },
-            ioctl: None,
-            forwarded: None,
-        })?;
-        self.count(Shortcut::AttributesBehind);
+        )?;
+        self.count(shortcut);
         Some(())
     }
 }

@@ -73,6 +73,9 @@ const SMALL_BYTES: u64 = 1 << 20;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
+/// The least that a chunk in flight counts, so that the limits on bytes also bound the number of requests.
+const WEIGHT_BYTES_MIN: u64 = 4 << 10;
+
 /// One version of a file's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Version {
@@ -95,6 +98,7 @@ pub(crate) struct CachedRead {
     fetch: Fetch,
     /// Whether a request for its hashes has failed, so that it goes to home.
     pub forgoes_hashes: bool,
+    pub job: afield_linux::Pid,
 }
 
 /// Consecutive chunks of a file that are on their way to the node's memory.
@@ -181,10 +185,18 @@ fn current(files: &mut HashMap<u64, Manifest>, version: Version) -> Option<&mut 
         .filter(|file| file.version == version)
 }
 
-/// Counts one more chunk as in flight, unless `bytes_max` is reached.
-fn try_reserve(in_flight_bytes: &mut usize, bytes_max: usize) -> bool {
+impl Version {
+    /// Returns how much the chunk `index` counts while it is in flight.
+    fn weight(self, index: u64) -> usize {
+        let rest = self.size.saturating_sub(index.saturating_mul(CHUNK));
+        rest.clamp(WEIGHT_BYTES_MIN, CHUNK) as usize
+    }
+}
+
+/// Counts `bytes` more as in flight, unless `bytes_max` is reached.
+fn try_reserve(in_flight_bytes: &mut usize, bytes: usize, bytes_max: usize) -> bool {
     let has_room = *in_flight_bytes < bytes_max;
-    *in_flight_bytes += usize::from(has_room) * CHUNK_BYTES;
+    *in_flight_bytes += usize::from(has_room) * bytes;
     has_room
 }
 
@@ -306,6 +318,7 @@ impl Contents {
             size: (read.size as usize).min(TRANSFER_BYTES_MAX),
             from: read.offset,
             forgoes_hashes: false,
+            job: afield_linux::Pid::NONE,
             fetch: Fetch {
                 version,
                 pieces: 0..0,
@@ -410,7 +423,8 @@ impl Contents {
         let mut is_wanted = |piece: u64, may_be_absent: bool| {
             let hash = hashes.get(&piece).copied();
             let at_hand = hash.is_some_and(|hash| !may_be_absent || self.pool.get(&hash).is_some());
-            !at_hand && try_reserve(&mut self.in_flight_bytes, READAHEAD_BYTES_MAX.get())
+            let bytes = version.weight(piece);
+            !at_hand && try_reserve(&mut self.in_flight_bytes, bytes, READAHEAD_BYTES_MAX.get())
         };
         let (range, block) = ((read.offset, read.size as u64), self.bandwidth.block_chunks());
         let block = if file.is_bulk { 1 } else { block };
@@ -453,7 +467,9 @@ impl Contents {
                 .hashes
                 .get(&piece)
                 .is_none_or(|hash| self.pool.get(hash).is_none());
-            let has_room = is_missing && try_reserve(&mut self.in_flight_bytes, STARTING_BYTES_MAX.get());
+            let bytes = file.version.weight(piece);
+            let has_room =
+                is_missing && try_reserve(&mut self.in_flight_bytes, bytes, STARTING_BYTES_MAX.get());
             excess.extend((is_missing && !has_room).then_some(piece));
             has_room
         };
@@ -575,7 +591,7 @@ impl Contents {
 
     /// Returns the read-ahead budget of `fetch`.
     fn release(&mut self, fetch: &Fetch) {
-        self.in_flight_bytes -= fetch.range().1 as usize;
+        self.in_flight_bytes -= fetch.weight();
     }
 
     /// Wakes the reads that wait for `fetch`, whether it has succeeded or not.
@@ -664,6 +680,11 @@ impl Fetch {
     pub fn range(&self) -> (u64, u32) {
         let Range { start, end } = self.pieces;
         (start * CHUNK, ((end - start) * CHUNK) as u32)
+    }
+
+    /// Returns how much the chunks count while they are in flight. Most small files fill only a fraction of one.
+    fn weight(&self) -> usize {
+        self.pieces.clone().map(|index| self.version.weight(index)).sum()
     }
 
     /// Removes and returns the chunks from `index` on.

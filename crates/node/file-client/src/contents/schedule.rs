@@ -81,6 +81,11 @@ impl Schedule {
         }
     }
 
+    /// Removes the fetches that no guest waits for.
+    pub fn take_queued(&mut self) -> Vec<(Fetch, Reader)> {
+        self.jobs.drain(..).flatten().collect()
+    }
+
     /// Makes the queued chunks among `wanted` the next to be fetched.
     pub fn expedite(&mut self, wanted: &Fetch) {
         let (start, end) = (wanted.pieces.start, wanted.pieces.end);
@@ -124,13 +129,13 @@ impl Schedule {
     pub fn sent(&mut self, fetch: &Fetch, now: Instant) -> Departure {
         let time = self.time(now);
         let departure = self.window.depart(time, self.outstanding_bytes);
-        self.outstanding_bytes += fetch.range().1 as usize;
+        self.outstanding_bytes += fetch.weight();
         departure
     }
 
     /// Records the end of a fetch, successful or not.
     pub fn answered(&mut self, fetch: &Fetch, sent: Departure, now: Instant) {
-        let (time, bytes) = (self.time(now), fetch.range().1 as usize);
+        let (time, bytes) = (self.time(now), fetch.weight());
         self.outstanding_bytes -= bytes;
         self.window.handle_delivery(bytes);
         self.window.handle_arrival(time, sent);

@@ -25,6 +25,8 @@ pub struct Load {
     pub is_installed: bool,
     /// Set instead of `chunks` if the node mounts the file too.
     pub direct: Option<Box<DirectRead>>,
+    /// The job that reads, or `NONE` for the chunks that home has proposed.
+    pub job: afield_linux::Pid,
     pub(super) version: Version,
     pub(crate) purpose: LoadPurpose,
 }
@@ -79,6 +81,10 @@ impl Load {
             installed: file.installed.clone(),
             is_installed: false,
             direct: None,
+            job: match purpose {
+                LoadPurpose::Fetch { reader, .. } => reader.job,
+                LoadPurpose::Read(_) => afield_linux::Pid::NONE,
+            },
             version: file.version,
             purpose,
         }

@@ -20,6 +20,7 @@ fn reading(version: Version, offset: u64, size: usize) -> CachedRead {
         size,
         from: offset,
         forgoes_hashes: false,
+        job: afield_linux::Pid::NONE,
         fetch: Fetch {
             version,
             pieces: 0..0,

@@ -14,6 +14,9 @@ use crate::request::Request;
 /// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
 pub const CAPABILITIES: &[u8] = b"security.capability";
 
+/// A directory that is never a lock. Python tries to make it for each module.
+pub const BYTECODE_CACHE: &[u8] = b"__pycache__";
+
 /// Maximum length of an extended attribute name that is cached.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -24,6 +27,8 @@ pub enum InodeQuery {
     Access(u32),
     /// A lookup of the named extended attribute.
     Extended(Box<[u8]>),
+    /// A `mkdir` of [`BYTECODE_CACHE`] in this directory. No change of an inode flag turns its `EACCES` into a success.
+    BytecodeCache,
 }
 
 impl InodeQuery {
@@ -57,6 +62,7 @@ impl InodeQuery {
         match self {
             Self::Access(_) => matches!(errno, Errno::SUCCESS | Errno::EACCES),
             Self::Extended(_) => matches!(errno, Errno::ENODATA | Errno::EOPNOTSUPP),
+            Self::BytecodeCache => errno == Errno::EACCES,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use afield_abi::fuse::{Attributes, Entries};
 use afield_fuse_device::tables::HashMap;
+use afield_link::areas::Area;
 use afield_link::deferred::NAMES_MAX;
 use afield_link::post_op::{EXECUTES, HAS_ACLS, HAS_BIRTH_TIME, MOUNT, NO_XATTRS, field};
 use afield_link::prefetch::ANY_XATTR;
@@ -14,7 +15,11 @@ use super::listing::Listed;
 /// The number of subdirectories for which a job waits in a directory that it has not made.
 const SUBDIRECTORY_WAITS: u8 = 4;
 
+/// The number of entries from which it waits for each subdirectory. It is below every supported file system's limit on those.
+const SUBDIRECTORIES_MAX: usize = 30_000;
+
 pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 /// The job or build step that may defer changes to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +39,10 @@ pub struct Holding {
     /// The nearest directory at or above the inode that no job has created. Inodes with the same one are on the
     /// same mount. Equal device numbers would not show that, because of bind mounts.
     pub origin: u64,
+    /// For a file, that of its directory.
+    pub area: Area,
+    /// See [`AWAITS_INDEX`](afield_link::post_op::AWAITS_INDEX).
+    pub awaits_index: bool,
     /// Whether the holder has made the inode.
     pub is_new: bool,
     /// The number of subdirectories that guests have waited for since the holding began.
@@ -176,7 +185,8 @@ impl<'a> Held<'a> {
     /// Returns whether other processes are unlikely to make the same subdirectories here as the holder. Two runs of a tool
     /// both make its few cache directories, but only one installer fills a directory with packages.
     pub fn is_being_filled(&self) -> bool {
-        self.is_new || self.subdirectory_waits >= SUBDIRECTORY_WAITS
+        (self.is_new || self.subdirectory_waits >= SUBDIRECTORY_WAITS)
+            && self.names.len() < SUBDIRECTORIES_MAX
     }
 
     /// Returns home's [number](MOUNT) for the mount, if it has one.
@@ -184,14 +194,15 @@ impl<'a> Held<'a> {
         Some(field(self.flags, MOUNT)).filter(|mount| *mount != 0)
     }
 
-    /// Returns whether a job has created this file without the extended attribute `name`. Setting any ends the holding.
+    /// Returns whether a job has created this file or directory without the extended attribute `name`. Setting any ends the holding.
     pub fn lacks_xattr(&self, name: &[u8]) -> bool {
-        let flag = match name {
-            ACCESS_ACL => HAS_ACLS,
-            _ if name == ANY_XATTR.to_bytes() => NO_XATTRS,
+        let flag = match (self.kind(), name) {
+            (libc::S_IFREG, ACCESS_ACL) => HAS_ACLS,
+            (libc::S_IFREG, _) if name == ANY_XATTR.to_bytes() => NO_XATTRS,
+            (libc::S_IFDIR, ACCESS_ACL | DEFAULT_ACL) if self.is_new && self.is_delegated() => HAS_ACLS,
             _ => return false,
         };
-        self.kind() == libc::S_IFREG && self.flags & flag != 0
+        self.flags & flag != 0
     }
 
     /// Returns whether the mode alone decides if this may be executed, or searched.

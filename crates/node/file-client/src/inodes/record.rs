@@ -281,7 +281,7 @@ impl Record {
         }
         target.take_if(|_| of_target);
         answers.retain(|(query, _)| match query {
-            InodeQuery::Access(_) => !of_access,
+            InodeQuery::Access(_) | InodeQuery::BytecodeCache => !of_access,
             InodeQuery::Extended(_) => !of_xattrs,
         });
         shown.take_if(|_| of_shown);

@@ -6,17 +6,20 @@
 //! | `cache writer` | hashes received data |
 //! | `written data` | hashes what guests have written |
 //! | `disk` | writes chunks to the disk cache |
+//! | `download` (several), `downloads` | fill the disk cache from public archives, and report on that |
 
+mod downloads;
 mod queue;
 
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_content_cache::{Piece, Store};
 use afield_context::threads;
+use afield_downloads::{Downloads, Permission};
 use afield_file_client::Excerpt;
 use afield_file_client::contents::{Chunks, Digest, Found, Load};
 use afield_link::contents::Hash;
@@ -24,6 +27,7 @@ use afield_linux::{Limit, Pid};
 use afield_sync::{Mutex, rank};
 use tracing::warn;
 
+pub use self::downloads::start_download;
 use self::queue::Queue;
 use crate::FuseServer;
 use crate::home::{Sending, step};
@@ -33,6 +37,9 @@ const DIRECT_READERS: usize = 16;
 
 /// Maximum number of bytes that wait to be written to the disk cache. Data that does not fit is not cached.
 const UNSAVED_BYTES_MAX: Limit = Limit::new(64 << 20, 256 << 10);
+
+/// Number of evicted chunks, about 4 MiB, that are fetched again before a job is notified.
+const EVICTED_CHUNKS_MIN: usize = 64;
 
 /// Maximum time for which a load waits until written chunks are hashed. It then asks home.
 const HASHING_TIME_MAX: Duration = Duration::from_secs(1);
@@ -44,6 +51,7 @@ const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct DiskCache {
     pub store: Store,
+    pub downloads: Downloads,
     /// The file client bounds these two.
     loads: Queue<Load>,
     digests: Queue<Digest>,
@@ -53,19 +61,32 @@ pub struct DiskCache {
     unsaved: Mutex<HashMap<Hash, Arc<[u8]>>, rank::FuseTable>,
     /// A write has failed, so no more are tried.
     is_full: AtomicBool,
+    /// The number of evicted chunks that loads have missed since the last notice.
+    evicted: AtomicUsize,
 }
 
 impl DiskCache {
     pub fn new(store: Store) -> Self {
         Self {
             store,
+            downloads: Downloads::default(),
             loads: Queue::default(),
             digests: Queue::default(),
             written: Queue::default(),
             writes: Queue::default(),
             unsaved: Mutex::default(),
             is_full: AtomicBool::new(false),
+            evicted: AtomicUsize::new(0),
         }
+    }
+
+    /// Allows downloads to a home that has logged in to the node's account, or whose jobs may use the node's network.
+    pub fn permit_downloads(&self, lends_network: bool) {
+        self.downloads.permit(match self.store.account {
+            Some(_) => Permission::NamedHosts,
+            None if lends_network => Permission::PublicHosts,
+            None => Permission::Nothing,
+        });
     }
 
     pub(super) fn load(&self, load: Load) {
@@ -100,11 +121,33 @@ impl DiskCache {
             bytes.div_ceil(1 << 20),
             self.store.bytes_max() >> 20
         );
-        server.with_memory(Box::new(move |server| {
-            if let Err(error) = server.context.home.notice(pid, text) {
-                tracing::debug!("notifying home: {error}");
-            }
-        }));
+        notify(server, pid, text);
+    }
+
+    /// Tells a job once enough of the chunks that are missing have been here before. Home shows it only the first of equal notices.
+    fn report_evicted(&self, server: &FuseServer, load: &Load) {
+        let mut missing = load
+            .chunks
+            .iter()
+            .filter(|chunk| matches!(chunk.found, Found::Nothing))
+            // Home has never sent a chunk that was downloaded, and evicted before its first use.
+            .filter(|chunk| !self.downloads.is_unused(&chunk.hash))
+            .peekable();
+        let count = match missing.peek() {
+            Some(_) => self.store.count_evicted(missing.map(|chunk| &chunk.hash)),
+            None => 0,
+        };
+        let total = self.evicted.fetch_add(count, Ordering::Relaxed) + count;
+
+        // Prefetching has no job of its own, so the next one that reads is notified.
+        if total >= EVICTED_CHUNKS_MIN && load.job != Pid::NONE {
+            self.evicted.store(0, Ordering::Relaxed);
+            let text = format!(
+                "it had no space to keep this job's files, which are being sent again; raise its `cache=` above {} MiB, or free its disk",
+                self.store.bytes_max() >> 20
+            );
+            notify(server, load.job, text);
+        }
     }
 
     fn hash_written(&self, chunks: &[Excerpt]) {
@@ -126,6 +169,12 @@ impl DiskCache {
             self.written.finish(until, |chunks| self.hash_written(&chunks));
             self.find(load);
         }
+
+        let found = load
+            .chunks
+            .iter()
+            .filter(|chunk| !matches!(chunk.found, Found::Nothing));
+        found.for_each(|chunk| self.downloads.note_use(&chunk.hash));
     }
 
     /// Tries every chunk even after a miss, so that corrupt ones are removed now and replaced by the fetch.
@@ -198,6 +247,14 @@ impl DiskCache {
     }
 }
 
+fn notify(server: &FuseServer, pid: Pid, text: String) {
+    server.with_memory(Box::new(move |server| {
+        if let Err(error) = server.context.home.notice(pid, text) {
+            tracing::debug!("notifying home: {error}");
+        }
+    }));
+}
+
 fn run_digest(server: &Arc<FuseServer>, mut digest: Digest) {
     digest.run();
     step(server, Sending::Later, |client| client.handle_digested(digest));
@@ -226,6 +283,7 @@ pub(super) fn start(server: &Arc<FuseServer>) -> io::Result<()> {
         start(&format!("contents {index}"), |server, disk| {
             disk.loads.serve(|mut load| {
                 disk.load_chunks(&mut load);
+                disk.report_evicted(server, &load);
                 step(server, Sending::Now, |client| client.handle_loaded(&load));
             })
         })?;

@@ -17,8 +17,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::Usage;
+use afield_link::contain::Foreground;
 use afield_link::contain::ProjectRoot;
-use afield_link::ports::{PortPair, PortReport};
+use afield_link::ports::{PortPair, PortReport, Ports};
 use afield_linux::{Pid, pidfd, proc};
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -47,6 +48,8 @@ pub enum ToInit {
     Signal { signal: i32, code: i32 },
     /// The deputy has this nice value.
     Priority(i8),
+    /// The user has approved other ports for this shell.
+    Ports(Ports),
     /// The relay has been stopped or resumed.
     Hold(Hold),
     /// Init is to answer this call.
@@ -94,6 +97,7 @@ pub enum FromInit {
     /// The job cannot continue, for this reason. The session tells the user, and only then kills it.
     Failed(String),
     Ports(PortReport),
+    Foreground(Option<Foreground>),
     /// A member is about to listen on this port.
     Listening(u16),
     /// Home has begun to listen for one of the job's ports, or has stopped.
@@ -158,6 +162,8 @@ pub struct Job {
     pub memory_mounts: Vec<(MountScope, OwnedFd)>,
     /// See [`FromInit::Bound`].
     pub published: Mutex<Vec<PortPair>>,
+    /// The job's ports that lead home.
+    pub home_ports: Mutex<Vec<u16>>,
     /// The number of [`ToInit::Hold`] messages that init has yet to confirm.
     holds: AtomicUsize,
     /// See [`afield_link::contain::Containment::started_in`].
@@ -182,6 +188,7 @@ impl Job {
             mounts,
             memory_mounts,
             published: Mutex::default(),
+            home_ports: Mutex::default(),
             holds: AtomicUsize::new(0),
             started_in,
         })
@@ -197,7 +204,10 @@ impl Job {
                 self.init
             );
             // A job that cannot be stopped must not run on.
-            if !matches!(message, ToInit::Signal { .. } | ToInit::Priority(_)) {
+            if !matches!(
+                message,
+                ToInit::Signal { .. } | ToInit::Priority(_) | ToInit::Ports(_)
+            ) {
                 self.kill();
             }
         }

@@ -102,6 +102,11 @@ pub(super) struct State {
     pub(super) incoming: Incoming,
     /// Set if the node may deliver data to and from this end of a TCP connection.
     pub(super) positions: Option<Positions>,
+    /// Whether `positions` has ever been set.
+    is_loopback: bool,
+    /// Whether a guest has closed the other end since the last request. No update resets this: home drops `reader` as
+    /// soon as it hears of the close, and may report that before the deputy has closed the socket.
+    is_peer_closed: bool,
     /// Whether a guest with this socket has begun to move. It may write elsewhere before home says so.
     pub(super) is_exported: bool,
     /// Whether `Flow::order` may hold reads. The thread that applies updates must not wait for that lock.
@@ -250,6 +255,16 @@ impl State {
         (self.positions.is_some() && self.reader != 0 && !self.is_exported).then_some(self.reader)
     }
 
+    /// Records that a guest's close of the other end has been sent to home.
+    pub(super) fn note_peer_closed(&mut self) {
+        self.is_peer_closed = true;
+    }
+
+    /// Returns whether the cached events of a TCP connection have yet to reflect that close.
+    pub(super) fn misses_close(&self) -> bool {
+        self.is_loopback && self.is_peer_closed && self.ready & BROKEN == 0
+    }
+
     /// Returns whether a read that finds no data waits for it on the node.
     pub(super) fn blocks_on_node(&self) -> bool {
         self.is_busy_pipe || self.peer().is_some()
@@ -337,6 +352,7 @@ impl State {
             self.recent.push_front(id);
         }
         self.crowded = 0;
+        self.is_peer_closed = false;
         self.incoming.before_request = self.incoming.sent;
     }
 
@@ -425,6 +441,7 @@ impl State {
         }
         // This is also the readiness that pollers saw before the request, so anything new counts as an event.
         let before = self.ready;
+        self.is_loopback |= flags & LOOPBACK != 0;
         if whole || flags & LOOPBACK != 0 {
             self.positions = (flags & LOOPBACK != 0).then(|| Positions {
                 written: news.head.written.get(),

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use afield_link::streams::{EVENT, FULL_STATE, WINDOW_BYTES};
+use afield_link::streams::{EVENT, FULL_STATE, LOOPBACK, WINDOW_BYTES};
 
 use super::flow::*;
 use super::*;
@@ -80,6 +80,31 @@ fn an_edge_that_crosses_a_request_wakes_pollers() {
     let arrival = news(4, EVENT, libc::POLLIN | libc::POLLOUT, b"abc");
     assert!(hear(&mut state, &arrival));
     assert!(!state.is_valid && state.ahead.length == 0);
+}
+
+#[test]
+fn an_update_that_crosses_the_peers_close_does_not_hide_it() {
+    let streams = Streams::default();
+    streams.opened(1);
+    let flow = streams.flow(1).unwrap();
+    let update = |after, flags, ready| hear(&mut flow.state.lock(), &news(after, flags, ready, b""));
+    let ready = || streams.ready(1, IN | OUT, None);
+    update(0, FULL_STATE | LOOPBACK, libc::POLLOUT);
+    flow.state.lock().note_peer_closed();
+
+    // Home no longer names the peer, but the deputy has yet to close it.
+    update(0, 0, libc::POLLOUT);
+    assert_eq!(ready(), None);
+
+    // Another process has kept it open.
+    flow.state.lock().begin(5);
+    update(5, FULL_STATE, libc::POLLOUT);
+    assert_eq!(ready(), Some(OUT));
+
+    // An end that has arrived needs no request.
+    flow.state.lock().note_peer_closed();
+    update(5, EVENT, libc::POLLIN | libc::POLLOUT | libc::POLLRDHUP);
+    assert_eq!(ready(), Some(IN | OUT | libc::POLLRDHUP as u32));
 }
 
 #[test]

@@ -484,6 +484,7 @@ fn call_every_procedure(s: &mut Scene) {
                 .map(|call| pending.push(Box::new(call))),
             "idle_jobs" => home.idle_jobs(vec![afield_linux::Pid::new(pid)]),
             "shares_volume" => home.shares_volume(afield_linux::Pid::new(pid), Vec::new(), u64::MAX),
+            "downloads" => home.downloads(Vec::new()),
             "leftovers_changed" => home.leftovers_changed(),
             "uses_directories" => home.uses_directories(
                 Vec::from_iter((0..64).map(|inode| (inode, afield_linux::Pid::new(pid)))),
@@ -511,6 +512,7 @@ fn call_every_procedure(s: &mut Scene) {
                 afield_linux::Pid::new(pid),
                 afield_link::ports::PortReport::Refused(vec![0, u16::MAX]),
             ),
+            "foreground" => home.foreground(afield_linux::Pid::new(pid), None),
             "released" => home.released(1),
             "maps" => home.maps(afield_linux::Pid::new(pid), 1),
             "check_program" => home.check_program(afield_linux::Pid::new(pid), 1, 1),

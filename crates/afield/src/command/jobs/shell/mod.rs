@@ -27,6 +27,9 @@ pub fn job(choice: &Shell) -> Result<Run, Failure> {
     let mut run = Run {
         on: choice.node.clone().or_else(|| choice.on.clone()),
         no_project: choice.no_project,
+        own: choice.own.clone(),
+        contain: choice.contain.clone(),
+        view: choice.view.clone(),
         command,
         is_shell: true,
         ..Run::default()

@@ -18,6 +18,7 @@ use afield_linux::Pid;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::span;
 use afield_proto::{agents, client};
+use afield_submissions::client::Patience;
 use afield_sync::mpsc::{Receiver, SyncSender, sync_channel};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use rustix::process::{Signal, kill_current_process_group, kill_process};
@@ -25,6 +26,7 @@ use rustix::process::{Signal, kill_current_process_group, kill_process};
 use super::explain;
 use crate::config::{Options, Settings};
 use crate::contact::Agent;
+use crate::detached::{self, Listed};
 use crate::failure::{Failure, about, error_text};
 use model::{InputMode, Model};
 use sample::{Sample, Sampler};
@@ -43,7 +45,7 @@ pub fn top(settings: &Settings) -> Result<(), Failure> {
     }
     let places = settings.places(&[])?;
     let runtime = Agent::of(settings).start()?;
-    let (samples, received) = sync_channel(1);
+    let ((samples, received), own) = (sync_channel(1), settings.clone());
     let movers = Movers {
         runtime: runtime.clone(),
         options: settings.options.clone(),
@@ -51,7 +53,7 @@ pub fn top(settings: &Settings) -> Result<(), Failure> {
     };
     std::thread::Builder::new()
         .name("nodes".to_owned())
-        .spawn(move || poll_agents(Sampler::new(runtime, places), &samples))
+        .spawn(move || poll_agents(Sampler::new(runtime, places), &own, &samples))
         .map_err(about("thread"))?;
     let mut terminal = ratatui::try_init().map_err(about("terminal"))?;
     let shown = show(&mut terminal, &movers, &received);
@@ -97,13 +99,21 @@ impl Movers {
 
 /// Periodically collects data for `afield top` from the agents. Returns when the receiver of `samples` is
 /// dropped.
-fn poll_agents(mut sampler: Sampler, samples: &SyncSender<Result<Sample, String>>) {
+fn poll_agents(mut sampler: Sampler, settings: &Settings, samples: &SyncSender<Result<Sample, String>>) {
+    let mut sample = || -> Result<Sample, Failure> {
+        let mut jobs = detached::list(settings, Some(Patience::Brief(PERIOD)))?;
+        jobs.retain(Listed::is_open);
+        // The screen may have room for only a few.
+        jobs.sort_by_key(|it| (it.status().is_some(), it.is_queued()));
+        let detached = jobs.iter().map(Listed::row).collect();
+        Ok(Sample {
+            detached,
+            ..sampler.sample()?
+        })
+    };
     loop {
         let began = Instant::now();
-        if samples
-            .send(sampler.sample().map_err(|error| error.to_string()))
-            .is_err()
-        {
+        if samples.send(sample().map_err(|error| error.to_string())).is_err() {
             return;
         }
         std::thread::sleep(PERIOD.saturating_sub(began.elapsed()));

@@ -84,6 +84,7 @@ pub struct Model {
     /// Index of the first machine shown if the screen cannot hold all.
     pub first_machine: usize,
     pub queue: Vec<QueuedJob>,
+    pub detached: Vec<[String; 6]>,
     rows: Vec<Row>,
     sampled_at: Option<Instant>,
     pub sort: Sort,
@@ -133,7 +134,7 @@ impl Model {
                 process,
             });
         }
-        self.queue = sample.queue;
+        (self.queue, self.detached) = (sample.queue, sample.detached);
         self.update_machines(sample.machines, seconds);
     }
 

@@ -34,6 +34,8 @@ pub struct Sample {
     pub machines: Vec<Machine>,
     pub processes: Vec<Process>,
     pub queue: Vec<QueuedJob>,
+    /// The rows of the detached jobs, as in `afield ps`.
+    pub detached: Vec<[String; 6]>,
 }
 
 /// The load of home or of a node.
@@ -165,6 +167,7 @@ impl Sampler {
             machines,
             processes,
             queue: queue.collect(),
+            detached: Vec::new(),
         })
     }
 

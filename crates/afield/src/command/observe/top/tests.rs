@@ -70,6 +70,7 @@ fn sample(second: u64, began: Instant) -> Sample {
             process(12, 10, "home", 70, "ld -o \x1b]0;title\x07"),
             process(20, 11, "big", 90, "/usr/lib/gcc/cc1 -O2 x.c"),
         ],
+        detached: Vec::new(),
         queue: vec![QueuedJob {
             pid: Pid::new(30),
             priority: 5,

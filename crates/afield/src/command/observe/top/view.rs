@@ -11,6 +11,7 @@ use ratatui::widgets::{Clear, Paragraph, Row as TableRow, Table, TableState, Wra
 use super::machines;
 use super::model::{InputMode, Model, Row, Sort};
 use super::style::{Capabilities, machine_colour, panel, size};
+use crate::detached::HEADINGS;
 use crate::output::clock;
 
 /// The help page. It fits a screen of 80 by 24.
@@ -38,21 +39,23 @@ TIME          time since the process started";
 /// Redraws the whole frame. Unchanged cells are not written to the terminal.
 pub fn draw(frame: &mut Frame<'_>, model: &mut Model, capabilities: Capabilities) {
     let area = frame.area();
-    let queue_height = match model.queue.len().min(usize::from(area.height / 10)) {
+    let height = |count: usize, lines_max: u16| match count.min(lines_max.into()) {
         0 => 0,
         jobs => jobs as u16 + 3,
     };
-    let [title, machines, processes, queue, keys] = Layout::vertical([
+    let [title, machines, processes, detached, queue, keys] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(machines::height(model, area.height)),
         Constraint::Min(4),
-        Constraint::Length(queue_height),
+        Constraint::Length(height(model.detached.len(), area.height / 5)),
+        Constraint::Length(height(model.queue.len(), area.height / 10)),
         Constraint::Length(1),
     ])
     .areas(area);
     frame.render_widget(heading(model), title);
     machines::draw(frame, model, machines);
     draw_processes(frame, model, processes);
+    draw_detached(frame, model, detached);
     draw_queue(frame, model, queue);
     frame.render_widget(footer(model), keys);
     if let InputMode::Page(title, text, scrolled) = &mut model.input_mode {
@@ -101,7 +104,10 @@ fn draw_processes(frame: &mut Frame<'_>, model: &mut Model, area: Rect) {
         false => format!("Processes: filter \"{}\"", printable(&model.filter)),
     });
     if model.count() == 0 {
-        let hint = "No job is running. Start one with `afield run`.".dim();
+        let hint = match model.detached.is_empty() {
+            true => "No job is running. Start one with `afield run`.".dim(),
+            false => "The processes of detached jobs are not listed.".dim(),
+        };
         return frame.render_widget(Paragraph::new(hint).block(block), area);
     }
     let title = |text: &'static str, column| match model.sort == column {
@@ -196,6 +202,20 @@ fn process_row(model: &Model, row: &Row) -> TableRow<'static> {
     let command = Text::from_iter(std::iter::once(command).chain(members));
     let height = command.height() as u16;
     TableRow::new(cells.map(Text::from).into_iter().chain([command])).height(height)
+}
+
+fn draw_detached(frame: &mut Frame<'_>, model: &Model, area: Rect) {
+    let table = crate::output::align(HEADINGS, model.detached.iter().cloned(), 3);
+    let mut text = Text::from(table);
+    text.lines
+        .iter_mut()
+        .take(1)
+        .for_each(|heading| heading.style = Style::new().bold());
+    let block = panel(&format!(
+        "Detached: {}",
+        counted(model.detached.len(), "job", "jobs")
+    ));
+    frame.render_widget(Paragraph::new(text).block(block), area);
 }
 
 fn draw_queue(frame: &mut Frame<'_>, model: &Model, area: Rect) {

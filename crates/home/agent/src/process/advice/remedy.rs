@@ -31,7 +31,7 @@ use crate::process::job::Job;
 /// A setting is named only if it saves one in this many waits.
 const SHARE: u64 = 10;
 
-/// No job holds these directories of version control tools.
+/// Version control tools wait in these directories, at least for their locks, whatever the job holds.
 const METADATA: [&str; 4] = [".git", ".hg", ".jj", ".svn"];
 
 /// Many unrelated programs use these directories below `~`.

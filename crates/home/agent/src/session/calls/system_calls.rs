@@ -114,7 +114,10 @@ impl Calls {
             deputy.status.lock().has_sent_stop = true;
         }
         if number == nr::INOTIFY_ADD_WATCH {
-            self.export.files().cache.watch(header.arguments[2].get() as u32);
+            self.export
+                .files()
+                .cache
+                .watch(first, header.arguments[2].get() as u32);
         }
 
         // The deputy rejects a malformed call.

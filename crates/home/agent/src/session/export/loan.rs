@@ -21,6 +21,7 @@ pub(crate) struct Loan {
     /// Held during a renewal, so that jobs which start together replace the volumes once.
     renewing: Mutex<(), rank::SessionTask>,
     state: Mutex<State>,
+    drivers: Stamp,
     pub(super) unused: UnusedVolumes,
     pub(super) unseeded: UnseededVolumes,
     /// For each build directory, the time of home's last program that the node knows of.
@@ -58,6 +59,7 @@ impl Loan {
         Self {
             renewing: Mutex::default(),
             state: Mutex::new(State::new(view)),
+            drivers: Stamp::of_drivers(view),
             unused: UnusedVolumes::default(),
             unseeded: UnseededVolumes::default(),
             home_builds_ns: Mutex::default(),
@@ -101,10 +103,15 @@ impl Export {
         let (loan, node) = (self.confinement.loan(), self.link.node());
         let _renewing = loan.renewing.lock();
 
+        // A project's running container is worth more than the libraries that home has installed since.
+        let has_container = || view.resources.is_contained && !is_vacant();
+        if loan.drivers != Stamp::of_drivers(view) && !has_container() {
+            return Ok(false);
+        }
+
         let wanted = State::new(view);
         let is_same = |state: &State| state.resources == wanted.resources && state.stamp == wanted.stamp;
         let is_current = is_same(&loan.state.lock());
-        let has_container = || view.resources.is_contained && !is_vacant();
         let renew = || match node.renew_loan() {
             Err(CallError::TimedOut { .. }) if has_container() => Ok(true),
             answer => answer,

@@ -5,6 +5,8 @@
 
 pub(crate) mod confinement;
 pub(crate) mod delegation;
+mod download_names;
+pub(crate) mod downloads;
 pub(crate) mod loan;
 mod mounts;
 pub(crate) mod node_directories;
@@ -16,6 +18,7 @@ mod volume_projects;
 
 pub(crate) use volume_projects::VolumeError;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +31,11 @@ use afield_link::copies::{CopyReply, CopyRequest};
 use afield_link::resources::NodeResources;
 use afield_link::wire::presentable;
 use afield_rpc::CallError;
+use afield_sync::Mutex;
 use afield_view::{Guard, View};
 
 use self::confinement::Confinement;
+use self::downloads::Downloads;
 use self::mounts::Mounts;
 use crate::session::error::SessionError;
 use crate::session::link::NodeLink;
@@ -42,6 +47,8 @@ pub(crate) struct Export {
     files: Arc<FileService>,
     confinement: Confinement,
     mounts: Mounts,
+    downloads: Downloads,
+    download_names: Mutex<BTreeSet<String>>,
     link: Arc<NodeLink>,
 }
 
@@ -58,6 +65,8 @@ impl Export {
             mounts: Mounts::new(announced, link.welcome().file_systems, &files),
             files,
             confinement,
+            downloads: Downloads::default(),
+            download_names: Mutex::default(),
             link: Arc::clone(link),
         }
     }
@@ -121,6 +130,10 @@ impl Export {
 impl Export {
     pub fn files(&self) -> &Arc<FileService> {
         &self.files
+    }
+
+    pub fn downloads(&self) -> &Downloads {
+        &self.downloads
     }
 
     pub fn confinement(&self) -> &Confinement {

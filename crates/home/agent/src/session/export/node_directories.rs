@@ -30,7 +30,23 @@ const LINKER_CACHE: &str = "/etc/ld.so.cache";
 pub(crate) struct Stamp(Vec<Option<(u64, u64, Option<SystemTime>)>>);
 
 impl Stamp {
+    /// Covers the directories above the node's, which it can mount again.
     pub(crate) fn of(view: &View) -> Self {
+        // The mount point itself is the node's, so a job can join others although home has made or removed that name.
+        let directories = view.resources.directories.iter();
+        Self::of_paths(directories.flat_map(|it| it.target().ancestors().skip(1)))
+    }
+
+    /// Covers what the node reads only when it builds a sandbox with devices.
+    pub(crate) fn of_drivers(view: &View) -> Self {
+        Self::of_paths(
+            (!view.devices.is_empty())
+                .then_some(Path::new(LINKER_CACHE))
+                .into_iter(),
+        )
+    }
+
+    fn of_paths<'a>(paths: impl Iterator<Item = &'a Path>) -> Self {
         let identify = |path: &Path| {
             let file = path.metadata().ok()?;
             let time = if file.is_dir() {
@@ -40,15 +56,7 @@ impl Stamp {
             };
             Some((file.dev(), file.ino(), time.ok()))
         };
-
-        // The mount point itself is the node's, so a job can join others although home has made or removed that name.
-        let paths = view
-            .resources
-            .directories
-            .iter()
-            .flat_map(|it| it.target().ancestors().skip(1));
-        let cache = (!view.devices.is_empty()).then_some(Path::new(LINKER_CACHE));
-        Self(paths.chain(cache).map(identify).collect())
+        Self(paths.map(identify).collect())
     }
 }
 

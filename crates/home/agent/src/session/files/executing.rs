@@ -218,9 +218,7 @@ fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, repl
             job.exited.lock().tally.add(cause, operation, bytes);
         }
         for job in served.iter().chain([&deputy.job_record]) {
-            if let Some(adviser) = job.adviser.get() {
-                adviser.count(cause, operation, Some(&path));
-            }
+            job.note_wait((cause, operation), Some(&path), bytes);
             job.paths.lock().add(path.clone(), operation, bytes);
         }
     }

@@ -2,16 +2,23 @@
 
 use std::ffi::CString;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use afield_coordination::events::Kind;
 use afield_link::outage::{WaitingCall, format_duration, uptime};
 use afield_link::wire::presentable;
+use afield_linux::Timer;
 use afield_proto::messages::ToDeputy;
 
 use super::Outages;
 use super::reachability::LONG_SILENCE;
 use crate::process::refusals::call_name;
 use crate::session::error::SessionError;
+
+/// A shorter wait is only logged.
+const REPORTED_WAIT_MIN: Timer = Timer::new("reported-waits", LONG_SILENCE, Duration::ZERO);
+
+const REMEDY: &str = "to keep a job going while this machine is away, start it with `afield run --detach`";
 
 impl Outages {
     /// Returns whether the writes that the node has spooled are still arriving.
@@ -42,14 +49,20 @@ impl Outages {
 
         let waited = uptime().saturating_sub(self.began).saturating_sub(call.since);
         let program = presentable(deputy.command().split(' ').next().unwrap_or_default());
-        let text = format!(
+        let mut text = format!(
             "{program} ({}) waited {} for home in {what}",
             call.pid,
             format_duration(waited)
         );
         self.reports.journal().record(Kind::Link, call.pid, text.clone());
 
-        if let Some(first) = self.guests.deputy(deputy.job).filter(|_| waited >= LONG_SILENCE) {
+        let is_long = waited >= REPORTED_WAIT_MIN.get();
+        if let Some(first) = self.guests.deputy(deputy.job).filter(|_| is_long) {
+            let job = &first.job_record;
+            let can_detach = job.supervisor.is_none() && job.shell.get().is_none();
+            if can_detach && first.status.lock().notices.admit_text(REMEDY) {
+                text += &format!("; {REMEDY}");
+            }
             self.guests
                 .channels()
                 .tell(&first, &ToDeputy::Outage(text.clone()))?;

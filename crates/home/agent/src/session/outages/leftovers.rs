@@ -57,8 +57,8 @@ pub(crate) struct Fetcher {
     is_queued: AtomicBool,
     /// Why the node still has writes for this machine. The next job says so.
     delay: Mutex<Option<String>>,
-    /// The projects that the store lists for this session, each with its first job.
-    projects: Mutex<Vec<(Pid, ProjectRoot)>>,
+    /// The projects that the store lists for this session, each with its first job. `None` until it has a record of the session.
+    projects: Mutex<Option<Vec<(Pid, ProjectRoot)>>>,
 }
 
 impl Outages {
@@ -112,27 +112,30 @@ impl Outages {
         self.fetch(request != Recovery::FetchOwn)
     }
 
-    /// Lets `afield stop` find the node of a project's `job` after a restart.
-    pub(crate) fn note_project(&self, job: Pid, project: &ProjectRoot) {
+    /// Lets `afield ps`, and `afield stop` in its `project`, find the node of `job` after a restart.
+    pub(crate) fn note_job(&self, job: Pid, project: Option<&ProjectRoot>) {
         if !self.can_have_orphans() {
             return;
         }
 
-        let mut projects = self.fetcher.projects.lock();
-        if projects.iter().all(|(_, other)| other != project) {
-            projects.push((job, project.clone()));
-            self.record_projects(&projects);
+        let mut recorded = self.fetcher.projects.lock();
+        let is_first = recorded.is_none();
+        let projects = recorded.get_or_insert_default();
+        let new = project.filter(|project| projects.iter().all(|(_, other)| other != *project));
+        if is_first || new.is_some() {
+            projects.extend(new.map(|project| (job, project.clone())));
+            self.record_projects(Some(projects.as_slice()));
         }
     }
 
     /// Call when the session has ended without jobs.
     pub(crate) fn forget_projects(&self) {
-        if !std::mem::take(&mut *self.fetcher.projects.lock()).is_empty() {
-            self.record_projects(&[]);
+        if self.fetcher.projects.lock().take().is_some() {
+            self.record_projects(None);
         }
     }
 
-    fn record_projects(&self, projects: &[(Pid, ProjectRoot)]) {
+    fn record_projects(&self, projects: Option<&[(Pid, ProjectRoot)]>) {
         if let Some(store) = self.fetcher.store.get()
             && let Err(error) = store.set_projects(self.link.name(), self.link.number(), projects)
         {
@@ -314,6 +317,17 @@ impl Outages {
     fn report_saved(&self, store: &Store, path: PathBuf) -> io::Result<()> {
         let mut contents = Contents::default();
         contents.add(self.link.name(), path);
+
+        for ((node, job), (cause, _)) in &contents.causes {
+            let text = format!(
+                "node {node} has ended the orphaned job {} ({}), because {}; `afield run --detach` starts a job that needs no home",
+                job.pid,
+                presentable(&job.command),
+                presentable(cause)
+            );
+            self.announce_failure(&text);
+            self.reports.journal().record(Kind::Link, job.pid, text);
+        }
 
         let mut jobs: BTreeMap<Pid, u64> = BTreeMap::new();
         for saved in contents.saved.values() {

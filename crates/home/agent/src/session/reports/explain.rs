@@ -83,6 +83,11 @@ impl Reports {
             }
         };
 
+        let downloads = (self.export.downloads()).between(job.started_ms, ended_ms.unwrap_or(u64::MAX));
+        let last_slow = job
+            .shell
+            .get()
+            .and_then(|it| it.commands.lock().last_slow.clone());
         let left = job.exited.lock();
         let mut all = left.tally.clone();
         let mut processes = left.processes;
@@ -111,6 +116,8 @@ impl Reports {
             own: entry.map(|entry| entry.tally.lock().lines()),
             all: all.lines(),
             paths: job.paths.lock().clone(),
+            downloads,
+            last_slow,
         })
     }
 }

@@ -117,7 +117,7 @@ fn segment_hashes(stamp: &Stamp, file: BorrowedFd<'_>, index: u64) -> Option<Has
     Some(hashes)
 }
 
-fn read_hashes(file: &std::fs::File, size: u64, segment: u64) -> io::Result<Hashes> {
+pub(super) fn read_hashes(file: &std::fs::File, size: u64, segment: u64) -> io::Result<Hashes> {
     let mut buffer = vec![0; CHUNK_BYTES.min(size as usize)];
     let hash_chunk = |index| -> io::Result<Hash> {
         let offset = index * CHUNK_BYTES as u64;
@@ -136,7 +136,7 @@ fn path_of(file: BorrowedFd<'_>) -> Option<PathBuf> {
 
 /// Reopens a file with `O_NOATIME`, or returns `None` if that is not permitted. Home reads the file for the
 /// node's cache before the guest has read anything, so the atime should not change yet.
-fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
+pub(super) fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     open_unleased(file, flags).ok()
 }
@@ -190,7 +190,7 @@ pub(super) struct ContentHashes {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) disclosure: Disclosure,
-    options: Options,
+    pub(super) options: Options,
 }
 
 impl ContentHashes {
@@ -348,16 +348,18 @@ impl ContentHashes {
                     || copy.is_some()
             }),
         };
-        let is_sought = self.options.sends_paths && stamp.size > INLINE_BYTES_MAX as u64;
         let path = match node_has_hashes || matches!(owned_info, OwnedContentInfo::Whole(_)) {
             true => None,
-            false => copy.or_else(|| path_of(file).filter(|path| is_sought || path.starts_with(SYSTEM))),
+            false => copy.or_else(|| self.sought_path(file, stamp.size)),
         };
 
         let sent = match &owned_info {
             OwnedContentInfo::Nothing => ContentInfo::Nothing,
             OwnedContentInfo::Hashes(hashes) => ContentInfo::Hashes(hashes),
-            OwnedContentInfo::Whole(data) => ContentInfo::Inline(data),
+            OwnedContentInfo::Whole(data) => {
+                self.options.note_upload(inode.id, data.len());
+                ContentInfo::Inline(data)
+            }
         };
         let contents = Contents {
             size: stamp.size,
@@ -366,6 +368,46 @@ impl ContentHashes {
             is_private,
         };
         contents::append(reply.buffer(), &contents);
+    }
+
+    /// Completes the `description` of a prefetched file, which has only its size, with its hashes. Unlike the contents of a small
+    /// file, those cost nothing if the node has them. The data is read from `quiet`, another descriptor of `file`.
+    pub(super) fn with_hashes(
+        &self,
+        description: &[u8],
+        file: &OpenFile,
+        quiet: BorrowedFd<'_>,
+    ) -> Option<Vec<u8>> {
+        let (told, file) = (contents::decode(description).ok()?, file.as_fd());
+        if told.info != ContentInfo::Nothing {
+            return Some(description.into());
+        }
+
+        let stamp = Stamp::of(&stat_descriptor(file).ok()?);
+        let hashes = file_hashes(&stamp, quiet).filter(|_| stamp.size == told.size)?;
+        if let [hash] = &*hashes
+            && stamp.size <= INLINE_BYTES_MAX as u64
+        {
+            // The node is about to have it, so a later agent need not send the contents.
+            table().was_sent(hash);
+        }
+        let path = self
+            .granted_path(file)
+            .or_else(|| self.sought_path(file, stamp.size));
+        let complete = Contents {
+            path: path.as_ref().map_or(&[], |path| path.as_os_str().as_bytes()),
+            info: ContentInfo::Hashes(&hashes),
+            ..told
+        };
+        let mut encoded = Vec::new();
+        contents::append(&mut encoded, &complete);
+        Some(encoded)
+    }
+
+    /// Returns a file's path, if the node is to compare its own file of that name with the hashes.
+    fn sought_path(&self, file: BorrowedFd<'_>, size: u64) -> Option<PathBuf> {
+        let is_sought = self.options.sends_paths && size > INLINE_BYTES_MAX as u64;
+        path_of(file).filter(|path| is_sought || path.starts_with(SYSTEM))
     }
 
     /// Returns a file's path, if the node may read its own file of that name.

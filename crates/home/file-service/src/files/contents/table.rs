@@ -21,6 +21,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_link::contents::{Hash, INLINE_BYTES_MAX, SEGMENT_BYTES, Segment, hash};
+use afield_link::downloads::{Prefix, prefix};
 use afield_linux::{Limit, proc};
 use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::Statx;
@@ -128,13 +129,6 @@ impl Stamp {
 }
 
 pub type Hashes = Arc<[Hash]>;
-
-/// The start of a small file's hash. A collision costs a round trip.
-type Prefix = [u8; 8];
-
-fn prefix(hash: &Hash) -> Prefix {
-    std::array::from_fn(|index| hash[index])
-}
 
 /// A bounded cache of chunk hashes, by file version and segment.
 #[derive(Debug, Default)]

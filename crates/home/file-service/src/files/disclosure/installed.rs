@@ -94,10 +94,15 @@ fn is_software(inner: &str) -> bool {
     !is_configuration(Path::new(inner))
 }
 
+/// Returns whether the file at this path within `/etc` holds no secret.
+pub fn is_public_setting(inner: &str) -> bool {
+    let fits = |name: &&str| inner == *name || name.ends_with(['/', '.', '-']) && inner.starts_with(name);
+    PUBLIC_SETTINGS.iter().any(fits)
+}
+
 fn is_of_system(path: &str) -> bool {
     if let Some(inner) = path.strip_prefix("/etc/") {
-        let fits = |name: &&str| inner == *name || name.ends_with(['/', '.', '-']) && inner.starts_with(name);
-        return PUBLIC_SETTINGS.iter().any(fits);
+        return is_public_setting(inner);
     }
 
     let is_part = |name: &str| SYSTEM_PARTS.contains(&name);

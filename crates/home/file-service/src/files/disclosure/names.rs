@@ -69,12 +69,13 @@ pub(super) fn has_hidden_part(path: &Path) -> bool {
     path.iter().any(|part| part.as_encoded_bytes().starts_with(b"."))
 }
 
-pub(super) fn is_sensitive(path: &Path) -> bool {
+/// Returns whether a file is hidden, or has the name of a key or a password.
+pub fn is_sensitive(path: &Path) -> bool {
     name(path).starts_with('.') || has_word(path, SENSITIVE_WORDS) || has_suffix(path, SENSITIVE_SUFFIXES)
 }
 
 /// Returns whether a file is a program's source, and unlike `local_settings.py` holds no configuration.
-pub(super) fn is_source(path: &Path) -> bool {
+pub fn is_source(path: &Path) -> bool {
     let is_named = |stem: &str| path.file_stem().is_some_and(|own| own == stem);
     has_suffix(path, SOURCE_SUFFIXES)
         && !is_sensitive(path)

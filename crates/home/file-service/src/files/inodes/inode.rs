@@ -113,6 +113,8 @@ pub struct Inode {
     pub own_changes: OwnChanges,
     /// The last decision about prefetching the contents.
     pub advance: Mutex<Advance>,
+    /// Whether home has guessed that a guest will read this file, and named its chunks. The node's fetches then leave the atime unchanged.
+    pub is_guessed: AtomicBool,
     /// The most recent read-only open of this inode.
     pub(super) reader: Mutex<Weak<OpenFile>>,
     /// The open file with which a guest has created this inode.
@@ -164,6 +166,7 @@ impl Inode {
             program: ExecutedVersion::default(),
             own_changes: OwnChanges::default(),
             advance: Mutex::default(),
+            is_guessed: AtomicBool::new(false),
             reader: Mutex::default(),
             creator: Mutex::default(),
             is_retainable: AtomicBool::new(false),

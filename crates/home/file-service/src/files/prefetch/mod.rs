@@ -24,7 +24,7 @@
 //! * Making the same query, such as `getxattr`, on several files in a directory prefetches it for the other
 //!   files there that the node knows.
 //! * Opening a directory's files in order prefetches the next files and their contents, apart from `secrets`.
-//! * Touching a package prefetches its small files.
+//! * Touching a package prefetches its small files. Importing an installed Python module instead prefetches those that it `imports`.
 //! * Opening a source file in a small checkout prefetches the tracked ones like it. A new worktree gets what jobs have used in its siblings.
 //! * Walking a tree, by listing its directories or by looking up its files, prefetches the listings of the next directories.
 //! * Removing a part of an own tree does too, and lets the job hold them.
@@ -39,6 +39,7 @@
 
 mod checkouts;
 mod edits;
+mod imports;
 mod lookups;
 mod mounts;
 mod order;
@@ -202,6 +203,7 @@ pub struct Prefetcher {
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
     packages: Mutex<packages::Packages>,
+    imports: Mutex<imports::Imports>,
     checkouts: Mutex<checkouts::Checkouts>,
     edits: Mutex<edits::Edits, rank::FileTable>,
     removals: Mutex<removals::Removals>,
@@ -250,6 +252,7 @@ impl Prefetcher {
             listed: Mutex::default(),
             habit_misses: Default::default(),
             packages: Mutex::default(),
+            imports: Mutex::default(),
             checkouts: Mutex::default(),
             edits: Mutex::default(),
             removals: Mutex::default(),
@@ -320,6 +323,9 @@ impl Prefetcher {
         }
 
         self.record_request(asking, request, reply, &mut send)?;
+        if self.prefetch_imports(asking, request, &mut send)? {
+            return Ok(());
+        }
         self.own_cgroup(request, reply).map_or(Ok(()), &mut send)?;
         self.prefetch_sources(request, reply, &mut send)?;
         self.prefetch_store(request, reply, &mut send)?;

@@ -14,6 +14,7 @@
 //! * Only files with an extension that guests have opened are sent, each at most once.
 //! * Files and directories that are hidden, or that only their owner may read, are left out.
 //! * No atime changes.
+//! * The modules that Python imports are left to [`imports`].
 //!
 //! Packages are not recognized on shared file systems, with layers, or for restricted nodes.
 
@@ -28,7 +29,7 @@ use afield_link::shortcuts::Shortcut;
 use super::round::{Reading, Round};
 use super::scans::Visit;
 use super::secrets::is_hidden;
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX, imports, is_due};
 use crate::files::READING;
 use crate::files::disclosure::{Advance, is_private};
 use crate::files::inodes::Inode;
@@ -172,7 +173,10 @@ impl Prefetcher {
         inode: u64,
         send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Some(extent) = self.extent(inode) else {
+        let is_module = program
+            .zip(self.path_of(inode))
+            .is_some_and(|(program, path)| imports::covers(program, &path));
+        let Some(extent) = (!is_module).then(|| self.extent(inode)).flatten() else {
             return Ok(());
         };
         // A guest's `inotify` watch would see the opens.
@@ -363,9 +367,22 @@ impl Prefetcher {
         if !self.is_listed(directory) {
             round.list(directory);
         }
+        self.open_directory(round, program, directory);
+    }
+
+    /// Like [`enter`](Self::enter), also if that has been sent before and has expired.
+    pub(super) fn enter_again(&self, round: &mut Round<'_>, program: Option<&Program>, directory: u64) {
+        self.packages.lock().claim(directory);
+        if is_due(&self.listed, directory) {
+            round.list(directory);
+        }
+        self.open_directory(round, program, directory);
+    }
+
+    fn open_directory(&self, round: &mut Round<'_>, program: Option<&Program>, directory: u64) {
         if let Some(handle) = round.open(directory, Opcode::OpenDirectory, false) {
             if let Some(path) = self.path_of(directory) {
-                self.expect_open(program, directory, path, None);
+                self.expect_open(program, directory, path, None, Vec::new());
             }
             round.suspend(handle, directory);
         }

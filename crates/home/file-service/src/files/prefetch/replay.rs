@@ -15,7 +15,7 @@ use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
 use super::traces::{Program, TraceEntry, TracedOperation};
-use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due};
+use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, imports, is_due};
 
 /// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
 /// what the node has already costs no reply.
@@ -190,7 +190,12 @@ impl Prefetcher {
 /// Predicts the trace of a program that has not run before.
 fn predict_trace(program: &[u8]) -> Vec<TraceEntry> {
     let mut trace = Vec::new();
-    for startup::Access { path, operation } in startup::predict_requests(program) {
+    let loaded = startup::predict_requests(program);
+    let read = loaded
+        .iter()
+        .filter(|it| it.operation == startup::Operation::Read);
+    let following = imports::predict_start(program, read.map(|it| &it.path[..]));
+    for startup::Access { path, operation } in loaded.into_iter().chain(following) {
         let mut add = |operation| {
             trace.push(TraceEntry {
                 path: path.as_slice().into(),

@@ -24,7 +24,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::traces::{TraceEntry, TracedOperation};
 use super::{DEPTH_MAX, PATH_BYTES_MAX, PrefetchBatch, PrefetchBudget, Prefetcher};
 use crate::files::disclosure::Advance;
-use crate::files::open::Tenure;
+use crate::files::open::{OpenFile, Tenure};
 use crate::files::{FileService, Outcome, quiet};
 
 /// Maximum number of entries for which a prefetched directory listing includes file attributes. For a larger
@@ -574,42 +574,70 @@ impl<'a> Round<'a> {
 
     /// Like [`open`](Self::open) for a small file that is read with [`Reading::Quiet`].
     pub(super) fn open_quietly(&mut self, inode: u64) -> Option<u64> {
+        self.open_described(inode, |file, description| {
+            let told = contents::decode(description).ok()?;
+            let mut data = Vec::with_capacity(INLINE_BYTES_MAX + 1);
+            let mut quiet = File::from(quiet::reopen(file.as_fd())?).take(INLINE_BYTES_MAX as u64 + 1);
+            let count = quiet.read_to_end(&mut data).ok()?;
+            let whole = Contents {
+                path: &[],
+                info: ContentInfo::Inline(&data),
+                ..told
+            };
+
+            let mut encoded = Vec::new();
+            contents::append(&mut encoded, &whole);
+            (count as u64 == told.size && count <= INLINE_BYTES_MAX).then_some(encoded)
+        })
+    }
+
+    /// Like [`open`](Self::open), but names even a small file by its hash, and has the node get those of the first `pieces` chunks
+    /// that it lacks. Neither changes the atime. `quiet` is a descriptor of the file whose reads do not.
+    pub(super) fn open_by_hash(&mut self, inode: u64, quiet: &File, pieces: u32) -> Option<u64> {
+        let (contents, mut has_data) = (&self.files.open_files.contents, false);
+        let handle = self.open_described(inode, |file, description| {
+            has_data = !description.is_empty();
+            if !has_data {
+                return Some(Vec::new());
+            }
+            file.inode.0.is_guessed.store(true, Ordering::Release);
+            contents.with_hashes(description, file, quiet.as_fd())
+        })?;
+        if has_data && pieces > 0 {
+            let (first, end) = (0, pieces);
+            self.push([inode, 0], &Item::Chunks { inode, first, end });
+        }
+        Some(handle)
+    }
+
+    /// Opens a file without reading it. `complete` turns the service's description of its contents into the one that is sent.
+    fn open_described(
+        &mut self,
+        inode: u64,
+        complete: impl FnOnce(&OpenFile, &[u8]) -> Option<Vec<u8>>,
+    ) -> Option<u64> {
         // With this flag, the service reads nothing. It still appends the size if the contents may be sent.
         let record = OpenRequest {
             flags: 0,
             open_flags: OPEN_HAS_HASHES,
         };
-        let mut body = self
+        let body = self
             .execute(Opcode::Open, inode, [record.as_bytes(), &[], &[]])
             .ok()?;
-        let (open, trailer) = OpenReply::read_from_prefix(&body).ok()?;
-        let read = || {
-            let Contents { size, is_private, .. } = contents::decode(trailer).ok()?;
-            let file = self.files.open_files.open_file(open.handle, inode).ok()?;
-            let mut data = Vec::with_capacity(INLINE_BYTES_MAX + 1);
-            let mut quiet = File::from(quiet::reopen(file.as_fd())?).take(INLINE_BYTES_MAX as u64 + 1);
-            let count = quiet.read_to_end(&mut data).ok()?;
-            (count as u64 == size && count <= INLINE_BYTES_MAX).then_some((data, is_private))
-        };
-        let Some((data, is_private)) = read() else {
+        let (open, description) = OpenReply::read_from_prefix(&body).ok()?;
+        let file = self.files.open_files.open_file(open.handle, inode).ok();
+        let file = file.filter(|_| open.open_flags & open_reply_flag::KEEP_CACHE != 0);
+        let Some(description) = file.and_then(|file| complete(&file, description)) else {
             self.files.open_files.close_unsent(open.handle);
             return None;
         };
 
-        body.truncate(size_of::<OpenReply>());
-        let whole = Contents {
-            size: data.len() as u64,
-            path: &[],
-            info: ContentInfo::Inline(&data),
-            is_private,
-        };
-        contents::append(&mut body, &whole);
         let request = PrefetchedRequest::Open {
             inode,
             executes: false,
             directory: false,
         };
-        self.push_reply(inode, request, Ok(&body[..]));
+        self.push_reply(inode, request, Ok(&[open.as_bytes(), &description].concat()));
         Some(open.handle)
     }
 

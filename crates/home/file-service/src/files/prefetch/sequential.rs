@@ -75,6 +75,8 @@ struct PrefetchedFile {
     path: Program,
     /// `None` for a directory.
     pieces: Option<u32>,
+    /// The requests that go with its open, and that have been answered in advance too.
+    companions: Vec<TraceEntry>,
 }
 
 impl SequentialState {
@@ -284,7 +286,10 @@ impl Prefetcher {
     ) {
         match round.prefetch_file(inode, reading) {
             None => self.sequential.lock().skip(inode),
-            Some((path, pieces)) => self.expect_open(program, inode, path, Some(pieces)),
+            Some((path, pieces)) => {
+                self.note_unfollowed(inode);
+                self.expect_open(program, inode, path, Some(pieces), Vec::new());
+            }
         }
     }
 
@@ -295,6 +300,7 @@ impl Prefetcher {
         inode: u64,
         path: Program,
         pieces: Option<u32>,
+        companions: Vec<TraceEntry>,
     ) {
         let Some(program) = program.cloned() else { return };
         let unused = &mut self.sequential.lock().unused;
@@ -307,6 +313,7 @@ impl Prefetcher {
                 program,
                 path,
                 pieces,
+                companions,
             },
         );
     }
@@ -373,6 +380,9 @@ impl Prefetcher {
         let mut reading = self.sequential.lock();
         let mut traces = TRACES.lock();
         for sent in inodes.iter().filter_map(|inode| reading.unused.remove(inode)) {
+            for companion in sent.companions {
+                traces.add(&sent.program, companion);
+            }
             let mut add = |operation| {
                 let path = (*sent.path).into();
                 traces.add(&sent.program, TraceEntry { path, operation });

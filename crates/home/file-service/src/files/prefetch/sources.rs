@@ -126,7 +126,11 @@ impl Prefetcher {
             linked.id.saturating_sub(window)..linked.id,
         );
         for id in after.chain(before.rev()) {
-            let is_due = !sources.contains(id) || is_repeated && id.wrapping_sub(linked.id) <= REPEATED_MAX;
+            let is_due = match sources.contains(id) {
+                true => is_repeated && id.wrapping_sub(linked.id) <= REPEATED_MAX,
+                false if sources.is_full() => break,
+                false => !sources.was_linked(id),
+            };
             // The node needs them for its reply, and has lost them if a link was made or removed at home.
             if is_due && round.send_source(id) {
                 round.attributes(id);

@@ -82,6 +82,24 @@ fn only_the_view_of_a_request_decides() {
 }
 
 #[test]
+fn gits_lock_makes_a_change_timely() {
+    let (client, _) = late_client();
+    fs::create_dir(client.path(".git")).unwrap();
+    let directory = client.inode(".git");
+    client.lookup(directory, "HEAD").unwrap();
+    as_user(
+        &client,
+        "cd .git; echo new > HEAD; echo new > other; echo job > HEAD.lock",
+    );
+
+    let remove = |name| serve(&client, Opcode::Unlink, directory, &[&z(name)]);
+    assert_eq!(
+        ["other", "HEAD", "HEAD.lock"].map(remove),
+        [ENDS_JOB, SUCCEEDS, SUCCEEDS]
+    );
+}
+
+#[test]
 fn a_write_may_only_extend_the_file() {
     let (client, inode) = late_client();
     let handle = client.open(inode, libc::O_WRONLY).unwrap().handle;

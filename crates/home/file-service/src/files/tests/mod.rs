@@ -14,6 +14,7 @@ mod inode_table;
 mod late_changes;
 mod locks;
 mod long_names;
+mod loose_objects;
 mod names;
 
 use std::fs::Permissions;

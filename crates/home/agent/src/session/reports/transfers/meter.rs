@@ -68,6 +68,11 @@ impl Meter {
         }
     }
 
+    /// Returns whether the job has moved data in the last periods.
+    pub fn is_active(&self) -> bool {
+        !self.samples.is_empty()
+    }
+
     pub fn transfer(&self) -> Option<Transfer> {
         let ((end, after), (start, before)) = (self.samples.front()?, self.samples.get(PERIODS)?);
         let [up, down] = [0, 1].map(|index| after[index] - before[index]);

@@ -66,13 +66,23 @@ impl Entry {
     }
 
     /// Returns what the job is waiting for, if that is worth showing. Call once in each period.
-    fn describe(&mut self, spooled: Option<&Transfer>, backlog_bytes: u64, now: Instant) -> Option<String> {
+    fn describe(
+        &mut self,
+        spooled: Option<&Transfer>,
+        download: Option<&str>,
+        backlog_bytes: u64,
+        now: Instant,
+    ) -> Option<String> {
         let is_behind = self.backlog.tick(backlog_bytes);
         let elapsed = now.saturating_duration_since(self.began);
         if elapsed < QUIET_TIME.get() {
             return None;
         }
 
+        // A job that moves no data is not waiting for the download.
+        if let Some(download) = download.filter(|_| self.meter.is_active() && spooled.is_none()) {
+            return Some(download.to_owned());
+        }
         if let Some(transfer) = self.meter.transfer().or_else(|| spooled.cloned()) {
             let prefix = if spooled.is_some() { "catching up, " } else { "" };
             return Some(format!("{prefix}{transfer}"));
@@ -229,6 +239,8 @@ impl Reports {
             (it.traffic.unacknowledged_bytes + it.traffic.waiting_bytes) as u64
         });
 
+        let download = self.export.downloads().status();
+
         let mut jobs = self.transfers.jobs.lock();
         jobs.retain(|_, entry| entry.job.strong_count() > 0);
         // The embedded node has no link to wait for.
@@ -244,7 +256,7 @@ impl Reports {
         let spooled = spooled.max_by_key(|transfer| transfer.bytes_per_second);
         for (job, entry) in jobs.iter_mut() {
             match (
-                entry.describe(spooled.as_ref(), backlog_bytes, now),
+                entry.describe(spooled.as_ref(), download.as_deref(), backlog_bytes, now),
                 &mut entry.screen,
             ) {
                 (Some(text), Some(_)) => shown.push((*job, text)),

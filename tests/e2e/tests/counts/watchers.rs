@@ -1,0 +1,26 @@
+//! Tests that an `inotify` watch costs round trips only while it exists, and only where it watches.
+
+use afield_e2e::{Arena, Mode, require, script};
+
+const OPENS: u64 = 200;
+
+#[test]
+fn opens_are_cached_unless_they_are_watched() {
+    require(&["python3"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.start_node();
+    arena.write("watch.py", script!("counts/watchers/watch.py"));
+    arena.prepare("mkdir tree; echo text > tree/file; echo text > other");
+
+    let running = arena.start(&arena.afield_script(&format!("exec python3 -S watch.py {OPENS}")));
+    let pid = running.pid();
+    running.wait().expect_exit(0);
+
+    let causes = &arena.explain(pid)["all"]["causes"];
+    let all = causes.as_object().expect("the causes").values();
+    let waits: u64 = all
+        .filter_map(|it| it["operations"]["open"]["trips"].as_u64())
+        .sum();
+    assert!((1..OPENS / 2).contains(&waits), "{causes:#}");
+    arena.expect_clean();
+}
