@@ -14,7 +14,9 @@ sh -e "$top/make"; cp /bin/true build/homes; echo mine >build/app.outdated
 # The program's own time does not matter, and neither does the job's status.
 status=0; job "sh -e $top/make; touch -d 2001-01-01 build/app; exit 3" 2>"$top/said" || status=$?
 equal $status 3
-grep "build/app is now app.outdated-2 (and 5 more likewise).*afield run --on big $PWD/build/app.*--copy $PWD/build/app" "$top/said"
+grep "build/app is now app.outdated-2.*afield run --on big $PWD/build/app.*--copy $PWD/build/app" "$top/said"
+# Home also searches while a job runs, so there can be several messages.
+equal "$(awk '/ is now / { n += 1 + (match($0, /and [0-9]+ more/) ? substr($0, RSTART + 4, RLENGTH - 9) : 0) } END { print n }' "$top/said")" 6
 for name in $programs; do test ! -e "build/$name" -a -e "build/$name.outdated"; done
 for name in $others homes script; do test -e "build/$name"; done
 equal "$(< build/app.outdated)" mine

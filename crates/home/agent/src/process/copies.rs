@@ -21,6 +21,14 @@ const PATTERN_OVERHEAD_BYTES: usize = 64;
 /// The node's listing of a selection, or why it has none.
 pub(crate) type Listed = Result<Listing, String>;
 
+/// What a job's end waits for.
+#[derive(Debug)]
+pub(crate) struct Awaited {
+    pub listings: Receiver<Listed>,
+    /// Gets a message once the last search during the job has reported the programs that it has renamed.
+    pub search: Option<Receiver<()>>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Copies {
     /// Each selection, and the nearest directory above its volume that existed when the job started.
@@ -30,7 +38,8 @@ pub(crate) struct Copies {
     pub state: PathBuf,
     pub umask: u32,
     sender: SyncSender<Listed>,
-    listings: Mutex<Option<Receiver<Listed>>>,
+    /// `None` once the job has exited.
+    awaited: Mutex<Option<Awaited>>,
     /// The job's status, from its exit until its deputy is notified.
     status: Mutex<Option<i32>>,
     is_interrupted: AtomicBool,
@@ -49,12 +58,19 @@ impl Copies {
         }
     }
 
-    /// Holds the job's status back. Returns the queue of listings.
-    pub fn begin(&self, status: i32) -> Option<Receiver<Listed>> {
+    /// Makes the job's end wait for a message from the result. Returns `None` if the job has exited already.
+    pub fn begin_search(&self) -> Option<SyncSender<()>> {
+        let (sender, receiver) = sync_channel(1);
+        self.awaited.lock().as_mut()?.search = Some(receiver);
+        Some(sender)
+    }
+
+    /// Holds the job's status back.
+    pub fn begin(&self, status: i32) -> Option<Awaited> {
         // A signal so far was for the job.
         self.is_interrupted.store(false, Ordering::Release);
         *self.status.lock() = Some(status);
-        self.listings.lock().take()
+        self.awaited.lock().take()
     }
 
     /// Returns the status to the one caller that is to pass it on.
@@ -107,7 +123,10 @@ impl Job {
             state: state.into(),
             umask: request.spawn.umask,
             sender,
-            listings: Mutex::new(Some(listings)),
+            awaited: Mutex::new(Some(Awaited {
+                listings,
+                search: None,
+            })),
             status: Mutex::default(),
             is_interrupted: AtomicBool::new(false),
         });

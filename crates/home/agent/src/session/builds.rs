@@ -92,12 +92,17 @@ impl Session {
             let deputy = session.guests.deputy(job.pid);
             if let Some(deputy) = deputy.filter(|it| !it.phase().is_ending())
                 && session.outages.contact().is_connected()
+                // A message about a renamed program would be lost if the job ended during the search.
+                && let Ok(search) = job.copies.get().map(|it| it.begin_search().ok_or(())).transpose()
             {
                 // A shell says so at once.
                 let hidden = job.cut_short.get().is_none().then(|| job.fail_if_outdated());
                 for text in follower.check(&session).into_iter().chain(hidden.flatten()) {
                     let told = session.guests.channels().tell(&deputy, &ToDeputy::Notice(text));
                     session.guests.end_on_error(told);
+                }
+                if search.is_some_and(|search| search.try_send(()).is_err()) {
+                    tracing::debug!("the job's end has not waited for a search");
                 }
             }
             Some(())

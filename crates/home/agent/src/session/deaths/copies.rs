@@ -16,7 +16,7 @@ use afield_sync::mpsc::{Receiver, RecvTimeoutError, channel};
 
 use super::Deaths;
 use super::exits::dismiss;
-use crate::process::copies::{Copies, Listed};
+use crate::process::copies::{Awaited, Copies};
 use crate::process::deputies::DeputyEntry;
 use crate::process::tracked::Occasion;
 use crate::session::error::SessionError;
@@ -41,7 +41,7 @@ impl Deaths {
         deputy: &Arc<DeputyEntry>,
         status: i32,
     ) -> Result<(), SessionError> {
-        let Some(listings) = deputy.copies().and_then(|copies| copies.begin(status)) else {
+        let Some(awaited) = deputy.copies().and_then(|copies| copies.begin(status)) else {
             return Ok(());
         };
         self.guests.channels().tell(deputy, &ToDeputy::KeepStderr)?;
@@ -55,7 +55,7 @@ impl Deaths {
             began: Instant::now(),
             has_spoken: Cell::new(false),
         };
-        if let Err(error) = small_thread("copies").spawn(move || copier.run(&listings)) {
+        if let Err(error) = small_thread("copies").spawn(move || copier.run(&awaited)) {
             finish(
                 &self.guests,
                 deputy,
@@ -98,12 +98,16 @@ struct Copier {
 }
 
 impl Copier {
-    fn run(&self, listings: &Receiver<Listed>) {
-        let notices = self.deputy.copies().map(|copies| self.copy(copies, listings));
+    fn run(&self, awaited: &Awaited) {
+        let notices = self.deputy.copies().map(|copies| self.copy(copies, awaited));
         finish(&self.guests, &self.deputy, notices.unwrap_or_default());
     }
 
-    fn copy(&self, copies: &Copies, listings: &Receiver<Listed>) -> Vec<String> {
+    fn copy(&self, copies: &Copies, Awaited { listings, search }: &Awaited) -> Vec<String> {
+        // The waits below report a lasting failure.
+        if let Some(Err(cause)) = search.as_ref().map(|search| self.wait(copies, search)) {
+            tracing::debug!("the last search for outdated programs has not ended: {cause}");
+        }
         let home = self.export.destination(&copies.state, copies.umask);
         let source = |request| self.ask(copies, request);
 
