@@ -18,7 +18,7 @@ use super::stages::{Exchange, Step};
 use crate::caches::opens::OpenKey;
 use crate::caches::prefetch::PrefetchKey;
 use crate::inodes::holding::{Holder, HoldingEvent};
-use crate::inodes::listing::Listed;
+use crate::inodes::listing::{END, Listed};
 
 impl Client {
     /// Moves the prefetched handle of a directory that a job is about to change and hold among the cached ones, which outlast
@@ -37,6 +37,10 @@ impl Client {
     /// Begins a listing of the node's own, or continues one.
     pub(super) fn list_held(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (directory, read) = (exchange.inode(), exchange.request.record::<ReadRequest>().ok()?);
+        // This also ends a listing by home, if that has ext4.
+        if read.offset == END {
+            return exchange.answer(&[]);
+        }
         if read.offset == 0 {
             let holder = Holder::Job(self.holding_job(exchange)?);
             if self.begin_listing(directory, holder).is_none() {

@@ -18,7 +18,7 @@ const ENTRIES_MAX: Limit = Limit::new(1 << 18, 12);
 const OFFSET_TAG: u64 = 0x7fff_ffff;
 
 /// The offset after the last entry, which means the same at home.
-const END: u64 = i64::MAX as u64;
+pub const END: u64 = i64::MAX as u64;
 
 /// Returns whether a directory's `offset` is inside a listing that only this node can continue.
 pub fn is_own_offset(offset: u64) -> bool {
