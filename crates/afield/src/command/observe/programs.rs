@@ -37,7 +37,7 @@ fn object(program: &ProgramSummary) -> serde_json::Value {
 
 fn table(known: &[ProgramSummary], pins: &Pins) -> String {
     if known.is_empty() {
-        return "No program has been placed yet: use `afield run --spread COMMAND`.\n".to_owned();
+        return "No program has run with --spread yet. To examine a job, give its pid or its program's name, as in `afield explain make`.\n".to_owned();
     }
     let mut text = format!(
         "{:<16} {:>7} {:>8} {:>9} {:>9} {:>6} {:>9} NEXT RUN\n",

@@ -117,6 +117,11 @@ pub fn renew(
 }
 
 pub(crate) fn is_editable(file: &Path) -> bool {
+    // git's objects never change, although `git gc` gives them new times.
+    if file.ancestors().any(|it| it.ends_with(".git/objects")) {
+        return false;
+    }
+
     let is_own = file
         .metadata()
         .is_ok_and(|it| it.uid() == rustix::process::geteuid().as_raw());
