@@ -2,6 +2,7 @@
 # shellcheck shell=bash disable=SC2154
 mkdir "$top/user"; cp -a "$XDG_CONFIG_HOME/afield" "$top/user"
 export HOME=$top/user XDG_CONFIG_HOME=$top/user TERM=dumb
+export AFIELD_LOG=info,afield_agent::process::commands=debug; afield agent stop
 cat >"$top/ports.py" <<'END'
 import socket, sys
 if sys.argv[1] == "free":
@@ -43,10 +44,12 @@ cp "$top/plain.toml" afield.toml
 await not $ports ask "$published" job
 enter "while $ports ask 5000 home; do :; done"
 
-# The second half of the command follows a pause, in which the node has noticed it.
-enter "sh -c 'sleep 1; for n in \$(seq 30); do mkdir src/\$n; done'"
+# The node looks at the terminal only now and then.
+mkfifo gate
+{ await grep -q 'a shell runs.*seq 30' "$AFIELD_RUNTIME_DIR/agent.log"; echo >gate; } &
+enter "sh -c 'read x <gate; for n in \$(seq 30); do mkdir src/\$n; done'"
 enter "until afield explain --json | grep -q 'seq 30'; do :; done; afield explain >report"
-grep -q '^sh -c sleep 1' report
+grep -q '^sh -c read x' report
 grep -Eq '^ +mkdir +30 ' report
 
 enter 'kill %1'

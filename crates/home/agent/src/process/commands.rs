@@ -45,6 +45,7 @@ impl Commands {
 
     /// Records which command has the terminal. `None` stands for the shell itself.
     pub fn enter(&mut self, next: Option<Foreground>, now: Instant) {
+        tracing::debug!("a shell runs {:?}", next.as_ref().map(|it| &it.command));
         let group = next.as_ref().map(|it| it.group);
         if let Some(ended) = self.running.take_if(|it| Some(it.group) != group)
             && let Some(waits) = self.current.take()
