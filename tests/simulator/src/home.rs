@@ -242,9 +242,9 @@ impl SimulatedAgent {
 
     fn take_notice(&mut self, notice: Notice, now: usize) {
         match notice {
-            Notice::Watch(events) => self.files.cache.watch(1, events),
+            Notice::Watch(events) => self.files.cache.guest_watches.add(1, events),
             Notice::Start(job) => {
-                self.files.cache.forget_watches();
+                self.files.cache.guest_watches.forget();
                 self.program = Some(job.program());
                 self.send_batches(job.prefetch(&self.prefetcher, &self.root), now);
             }

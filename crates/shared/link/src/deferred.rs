@@ -58,6 +58,8 @@ pub enum Delegation {
     Pause,
     /// From the node: no guest has the `inotify` instance with this handle any longer.
     Watches(u64),
+    /// From the node: a guest is about to watch this inode for opens or reads. It is 0 if the node does not know which.
+    Watched(u64),
 }
 
 /// A time that no file at home has been given a later one than.
@@ -128,6 +130,7 @@ impl Delegation {
             Self::Date(time) => (19, time),
             Self::Pause => (20, 0),
             Self::Watches(instance) => (21, instance),
+            Self::Watched(inode) => (22, inode),
         };
         DelegationRecord { kind, number }
     }
@@ -149,6 +152,7 @@ impl Delegation {
             (19, time) => Some(Self::Date(time)),
             (20, 0) => Some(Self::Pause),
             (21, instance) => Some(Self::Watches(instance)),
+            (22, inode) => Some(Self::Watched(inode)),
             _ => None,
         }
     }

@@ -84,4 +84,4 @@ pub mod wire;
 pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 69;
+pub const PROTOCOL: u32 = 70;

@@ -24,3 +24,29 @@ fn opens_are_cached_unless_they_are_watched() {
     assert!((1..OPENS / 2).contains(&waits), "{causes:#}");
     arena.expect_clean();
 }
+
+#[test]
+fn home_prefetches_only_where_nothing_is_watched() {
+    require(&["python3"]);
+    let mut arena = Arena::undisturbed(Mode::TCP);
+    arena.start_node();
+    arena.write("walk.py", script!("counts/watchers/walk.py"));
+    arena.prepare("for it in {watched,elsewhere}/{0..99}; do mkdir -p $it; echo text > $it/file; done");
+
+    let running = arena.start(&arena.afield_script("exec python3 -S walk.py"));
+    let pid = running.pid();
+    running.wait().expect_exit(0);
+
+    let explained = arena.explain(pid);
+    let paths = explained["paths"].as_array().expect("the paths").iter();
+    let waits: u64 = paths
+        .filter(|it| {
+            it["path"]
+                .as_str()
+                .is_some_and(|path| path.contains("/elsewhere"))
+        })
+        .filter_map(|it| it["trips"].as_u64())
+        .sum();
+    assert!((1..50).contains(&waits), "{explained:#}");
+    arena.expect_clean();
+}

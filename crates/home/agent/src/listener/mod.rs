@@ -603,7 +603,7 @@ impl Listener {
                     .as_ref()
                     .map_or_else(Instant::now, |supervisor| supervisor.began);
                 if session.deaths.guest_count() == 0 {
-                    session.export.files().cache.forget_watches();
+                    session.export.files().cache.guest_watches.forget();
                 }
                 session.export.files().cache.revalidate_shared(began);
                 match (session.link.clock_warning(began), &supervisor) {

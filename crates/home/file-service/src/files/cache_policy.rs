@@ -3,19 +3,17 @@
 //!
 //! Home always starts watching an inode before reading the inode's state, so every later change is reported.
 
-use std::collections::HashMap;
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, Opcode};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_linux::Pid;
 use afield_linux::proc::age_of;
-use afield_sync::Mutex;
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use tracing::debug;
@@ -23,6 +21,7 @@ use tracing::debug;
 use super::atime::Mounts;
 use super::attributes::attributes;
 use super::devices::SizeReliability;
+use super::guest_watches::GuestWatches;
 use super::inodes::{DEPTH_MAX, Inode, PathDescriptor};
 use super::open::OpenFile;
 use super::{Result, Tree, shared};
@@ -30,9 +29,6 @@ use crate::chain::File;
 use crate::coherence::{
     self, Candidate, Coherence, ForeignChange, KernelFile, LogPosition, Mark, WatchError, Writers,
 };
-
-/// Maximum number of `inotify` instances that are told apart. The watches of further ones count until no guest is left.
-const INSTANCES_MAX: usize = 1024;
 
 /// Returns a FUSE cache timeout in seconds: unlimited if `holds` is set, otherwise zero. Set `holds` only if
 /// home will invalidate the node's cached reply when it becomes stale.
@@ -84,9 +80,7 @@ pub struct CachePolicy {
     session: Option<coherence::Subscription>,
     mounts: Mounts,
     pub(super) poller: shared::Poller,
-    /// The `inotify` events (`IN_*`) that guests watch for, by the handle of the instance, and all together.
-    instances: Mutex<HashMap<Option<u64>, u32>>,
-    watched: AtomicU32,
+    pub guest_watches: GuestWatches,
     /// Whether the node may cache parts of `/sys` and `/proc`.
     watches_kernel_files: bool,
 }
@@ -102,8 +96,7 @@ impl CachePolicy {
             session: coherence.map(|coherence| coherence.join(Arc::downgrade(&tree.inodes) as _)),
             mounts: Mounts::default(),
             poller: shared::Poller::new(tree, this.clone()),
-            instances: Mutex::default(),
-            watched: AtomicU32::new(0),
+            guest_watches: GuestWatches::new(tree),
             watches_kernel_files,
         })
     }
@@ -117,38 +110,6 @@ impl CachePolicy {
     /// Returns the node's subscription to changes in home's files, or `None` if caching is disabled.
     pub fn coherence(&self) -> Option<&coherence::Subscription> {
         self.session.as_ref()
-    }
-
-    /// Records that a guest is about to watch for these `inotify` events. Home then avoids optimizations that
-    /// the watch would reveal. For example, prefetching a file would raise an event for an open that no guest
-    /// made.
-    pub fn watch(&self, instance: u64, events: u32) {
-        self.change_watches(|all| {
-            let instance = (all.len() < INSTANCES_MAX).then_some(instance);
-            *all.entry(instance).or_default() |= events;
-        });
-    }
-
-    /// Undoes [`watch`](Self::watch) for an instance that guests have closed.
-    pub(super) fn end_watches(&self, instance: u64) {
-        self.change_watches(|all| _ = all.remove(&Some(instance)));
-    }
-
-    /// Undoes it for all instances. Call when no guest is left, since a session can last all day.
-    pub fn forget_watches(&self) {
-        self.change_watches(HashMap::clear);
-    }
-
-    fn change_watches(&self, change: impl FnOnce(&mut HashMap<Option<u64>, u32>)) {
-        let mut all = self.instances.lock();
-        change(&mut all);
-        let events = all.values().fold(0, |sum, events| sum | events);
-        self.watched.store(events, Ordering::Release);
-    }
-
-    /// Whether any guest has set up an `inotify` watch for one of `events`.
-    pub(super) fn guests_watch(&self, events: u32) -> bool {
-        self.watched.load(Ordering::Acquire) & events != 0
     }
 
     /// Returns whether file caching is enabled but excludes `inode`, because home cannot watch that

@@ -66,6 +66,7 @@ mod directory;
 mod disclosure;
 mod free_space;
 mod frees;
+mod guest_watches;
 mod hash;
 pub mod init;
 pub(crate) mod inodes;
@@ -531,7 +532,7 @@ impl FileService {
                 .is_ok_and(|record| record.flags & FLUSH_ASYNC != 0),
             Some(Opcode::Release | Opcode::ReleaseDirectory) => self.open_files.closes_in_order(&mut request),
             // `IN_DELETE_SELF` fires only when the last reference to a deleted file is dropped.
-            Some(Opcode::Forget | Opcode::BatchForget) => self.cache.guests_watch(libc::IN_DELETE_SELF),
+            Some(Opcode::Forget | Opcode::BatchForget) => self.cache.guest_watches.has(libc::IN_DELETE_SELF),
             Some(Opcode::Open | Opcode::OpenDirectory) => request
                 .record::<OpenRequest>()
                 .is_ok_and(|record| record.open_flags & OPEN_ASYNC != 0),
@@ -567,7 +568,8 @@ impl FileService {
             Delegation::Readings(is_on) => session?.set_readings(is_on),
             Delegation::Date(date) => self.dates.set(date),
             Delegation::Pause => self.dates.pause(),
-            Delegation::Watches(instance) => self.cache.end_watches(instance),
+            Delegation::Watched(inode) => self.cache.guest_watches.add_place(inode),
+            Delegation::Watches(instance) => self.cache.guest_watches.end(instance),
             Delegation::Reading(_) => return Err(Errno::INVAL),
         }
         Ok(())

@@ -203,7 +203,7 @@ impl PostOp<'_> {
 
     fn make_spares(&self, directory: u64, wanted: u64) -> Vec<PostOpAttributes> {
         // A watch would report them.
-        if self.cache.guests_watch(libc::IN_OPEN | libc::IN_CLOSE_WRITE) {
+        if self.cache.guest_watches.has(libc::IN_OPEN | libc::IN_CLOSE_WRITE) {
             return Vec::new();
         }
 

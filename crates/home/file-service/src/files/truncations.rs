@@ -73,7 +73,7 @@ impl Truncations {
     fn retain(&self, header: RequestHeader, open: OpenRequest) -> Option<()> {
         let applies = open.flags & libc::O_TRUNC as u32 != 0
             && self.tree.inodes.chain.is_transparent()
-            && !self.cache.guests_watch(super::READING);
+            && !self.cache.guest_watches.sees_reading(header.inode);
         let inode = applies.then(|| self.tree.inodes.get(header.inode))?.ok()?;
         let size = self.tree.stat(&inode).ok()?.stx_size;
         if !(1..=BYTES_MAX).contains(&size) || !self.open_files.contents.disclosure.is_source(&inode) {

@@ -39,7 +39,7 @@ impl FileService {
     pub fn may_hash_unopened(&self) -> bool {
         let chain = &self.tree.inodes.chain;
         let levels = [Level::Observe, Level::Redirect, Level::Translate, Level::Store];
-        !levels.into_iter().any(|level| chain.has(level)) && !self.cache.guests_watch(READING)
+        !levels.into_iter().any(|level| chain.has(level)) && !self.cache.guest_watches.has(READING)
     }
 }
 

@@ -35,6 +35,11 @@ impl Client {
             Some(number) => _ = watcher.numbers.insert(number),
             None => watcher.is_everywhere = true,
         }
+        if reading {
+            self.give_back(Delegation::Watched(
+                inode.filter(|_| number.is_some()).unwrap_or(0),
+            ));
+        }
         self.follow_watchers();
     }
 

@@ -117,7 +117,8 @@ impl Calls {
             self.export
                 .files()
                 .cache
-                .watch(first, header.arguments[2].get() as u32);
+                .guest_watches
+                .add(first, header.arguments[2].get() as u32);
         }
 
         // The deputy rejects a malformed call.

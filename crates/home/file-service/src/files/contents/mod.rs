@@ -38,7 +38,7 @@ use super::inodes::{Inode, stat_descriptor};
 use super::lock_memory::open_unleased;
 use super::open::OpenFile;
 use super::shared::TIMESTAMP_RESOLUTION;
-use super::{CachePolicy, Options, READING, Tree, proc_path};
+use super::{CachePolicy, Options, Tree, proc_path};
 use crate::chain::Level;
 use crate::coherence::KernelFile;
 use crate::coherence::mounts::is_disguised;
@@ -254,11 +254,11 @@ impl ContentHashes {
         }
     }
 
-    /// Returns whether the node may keep a file's data in its content cache. It may not while a guest watches for reads
+    /// Returns whether the node may keep a file's data in its content cache. It may not while a guest watches it for reads
     /// with `inotify`, since home's own read would raise an event.
     fn describes(&self, file: &OpenFile) -> bool {
         self.options.content_cache
-            && !self.cache.guests_watch(READING)
+            && !self.cache.guest_watches.sees_reading(file.inode.0.id)
             && !file.writes()
             && !file.inode.0.is_private()
             && file.handle.contents().is_none()

@@ -730,7 +730,7 @@ impl OpenFiles {
     /// can observe the close: it releases a lock, ends a write access that blocks `execve`, triggers a
     /// guest's inotify watch, or lets NFS remove the file.
     pub(super) fn closes_in_order(&self, request: &mut RequestCursor<'_>) -> bool {
-        if self.cache.guests_watch(libc::IN_CLOSE_NOWRITE) {
+        if self.cache.guest_watches.has(libc::IN_CLOSE_NOWRITE) {
             return true;
         }
         let Ok(record) = request.record::<ReleaseRequest>() else {

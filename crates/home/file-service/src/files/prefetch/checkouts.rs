@@ -177,7 +177,7 @@ impl Prefetcher {
         // A guest's `inotify` watch would see the opens.
         Round::new(self, source).filter(|_| {
             let mut names = root.iter().map(OsStr::as_bytes);
-            !self.files.cache.guests_watch(READING) && !names.any(|name| self.files.tree.may_hang(name))
+            !self.files.cache.guest_watches.has(READING) && !names.any(|name| self.files.tree.may_hang(name))
         })
     }
 

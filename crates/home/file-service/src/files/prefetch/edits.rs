@@ -12,7 +12,7 @@ use afield_link::prefetch::Item;
 use afield_link::shortcuts::Shortcut;
 
 use super::round::Round;
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, READING};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher};
 use crate::coherence::LogPosition;
 
 /// Maximum size of the files that are sent for one job, whose start they delay.
@@ -79,8 +79,7 @@ impl Prefetcher {
         names.extend(inodes.into_iter().filter_map(|inode| self.location(inode)));
         names.retain(|location| self.was_opened(location));
 
-        let round = Round::new(self, Shortcut::Edits);
-        let Some(mut round) = round.filter(|_| !self.files.cache.guests_watch(READING)) else {
+        let Some(mut round) = Round::new(self, Shortcut::Edits) else {
             return Ok(());
         };
 

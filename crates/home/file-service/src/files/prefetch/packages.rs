@@ -181,7 +181,7 @@ impl Prefetcher {
         };
         // A guest's `inotify` watch would see the opens.
         let Some(mut round) =
-            Round::new(self, Shortcut::Packages).filter(|_| !self.files.cache.guests_watch(READING))
+            Round::new(self, Shortcut::Packages).filter(|_| !self.files.cache.guest_watches.has(READING))
         else {
             return Ok(());
         };

@@ -15,7 +15,6 @@ use zerocopy::FromBytes;
 
 use super::round::{Round, WALK_ENTRIES_MAX};
 use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, REPEAT_INTERVAL, is_due};
-use crate::files::READING;
 use crate::files::delegation::is_owned;
 use crate::files::open::Tenure;
 
@@ -81,8 +80,7 @@ impl Prefetcher {
         };
         let tree = &self.files.tree;
         let is_named = |directory: &u64| is_owned(tree, request.pid, *directory);
-        // A guest's `inotify` watch would see the opens.
-        if !is_miss || self.is_off() || self.files.cache.guests_watch(READING) || !is_named(&request.inode) {
+        if !is_miss || self.is_off() || !is_named(&request.inode) {
             return Ok(());
         }
 

@@ -153,6 +153,14 @@ impl<'a> Round<'a> {
         inode: u64,
         parts: [&[u8]; 3],
     ) -> Result<Vec<u8>, Errno> {
+        // These rules open many files that no guest may, which a guest's `inotify` watch would report.
+        use Shortcut::{Edits, Files, Removals, Walks};
+        if matches!(self.answers.source, Edits | Files | Removals | Walks)
+            && self.files.cache.guest_watches.sees_reading(inode)
+        {
+            return Err(Errno::EBUSY);
+        }
+
         let (uid, gid) = self.files.tree.credentials.own();
         let length: usize = parts.iter().map(|part| part.len()).sum();
         let header = RequestHeader {
@@ -542,7 +550,7 @@ impl<'a> Round<'a> {
 
     /// Like [`open`](Self::open), also if the node has a handle. It releases an invalidated one only after a round trip.
     pub(super) fn open_anew(&mut self, inode: u64, opcode: Opcode, executes: bool) -> Option<u64> {
-        if opcode == Opcode::Open {
+        if opcode == Opcode::Open && !self.files.cache.guest_watches.sees_reading(inode) {
             self.files.open_files.contents.hash_needed(inode);
         }
         let flags = match executes {

@@ -23,7 +23,6 @@ use super::scans::{Step, Visit};
 use super::secrets::Secrets;
 use super::traces::{Program, TraceEntry, TracedOperation};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due};
-use crate::files::READING;
 use crate::files::decode::RequestCursor;
 use crate::files::disclosure::Advance;
 use crate::files::inodes::stat_descriptor;
@@ -203,8 +202,7 @@ impl Prefetcher {
         (mut after, mut count): (u64, usize),
         mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        // A guest's `inotify` watch would see the opens.
-        if count == 0 || self.files.cache.guests_watch(READING) {
+        if count == 0 {
             return Ok(());
         }
 

@@ -210,7 +210,7 @@ impl Prefetcher {
         if self.is_off()
             || !is_plain
             || !inodes.chain.is_transparent()
-            || self.files.cache.guests_watch(READING)
+            || self.files.cache.guest_watches.has(READING)
         {
             return None;
         }

@@ -27,7 +27,6 @@ use super::round::{ATTRIBUTES_MAX, Round, WALK_ENTRIES_MAX};
 use super::scans::Visit;
 use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, is_due};
 use crate::coherence::LogPosition;
-use crate::files::READING;
 use directories::{Directories, Sent};
 use progress::{Access, Move, Progress};
 use steps::Miss;
@@ -82,8 +81,7 @@ impl Prefetcher {
         reply: &[u8],
         send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        // A guest's `inotify` watch would see the opens.
-        if self.is_off() || self.files.cache.guests_watch(READING) {
+        if self.is_off() {
             return Ok(());
         }
         let Some((directory, access)) = self.walked_directory(request, reply) else {
