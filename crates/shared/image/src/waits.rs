@@ -226,10 +226,8 @@ pub(crate) fn wait_of(tid: Pid, registers: &mut Registers, slept_ns: u64, now_ns
     }
     let call = registers.system_call()?;
 
-    let known = registers
-        .is_restart_syscall()
-        .then(|| recorded(tid, registers))
-        .flatten();
+    // A thread that has not run since its restore is still in the original call.
+    let known = recorded(tid, registers);
     if known.is_some() && arch::has_wait_tag(registers) {
         return known;
     }
