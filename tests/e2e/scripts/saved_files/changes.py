@@ -74,6 +74,8 @@ match sys.argv[1:]:
         check(copies)
     case ["copies"]:
         paths = [entry["path"] for entry in json.load(sys.stdin) if entry["kind"] == "file"]
+        # Receipts wait for home's disk, so the node may still have had the files of `native`. Their copies get numbered names.
+        paths = [path for path in paths if not Path(path).is_relative_to(Path("native").absolute())]
         check((path, next(Path("copies").glob(f"*/{Path(path).name}"))) for path in paths)
     case _:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
