@@ -511,10 +511,6 @@ static void give_refused(void) {
     print_text(ends[0], "by somebody");
     send_fds(1, ends);
     print_rest("stream", ends[1]);
-    make_pair(SOCK_STREAM, ends);
-    MUST(send(ends[0], "urgent", 6, MSG_OOB));
-    send_fds(1, ends);
-    print_rest("stream", ends[1]);
     make_pair(SOCK_SEQPACKET, ends);
     MUST(send(ends[0], "one", 3, 0));
     MUST(send(ends[0], "", 0, 0));
@@ -543,6 +539,14 @@ static void give_refused(void) {
     print_rest("pair", fd);
 }
 
+static void give_urgent(void) {
+    int ends[2];
+    make_pair(SOCK_STREAM, ends);
+    MUST(send(ends[0], "urgent", 6, MSG_OOB));
+    send_fds(1, ends);
+    print_rest("stream", ends[1]);
+}
+
 static void take_refused(void) {
     char byte;
     while (read(peer, &byte, 1) == 1) {
@@ -563,6 +567,7 @@ int main(int count, char **arguments) {
         {"watched", give_watched, take_watched},
         {"passing", give_passing, take_passing},
         {"refused", give_refused, take_refused},
+        {"urgent", give_urgent, take_refused},
     };
     setvbuf(stdout, NULL, _IOLBF, 0);
     return hand(count, arguments, kinds, sizeof kinds / sizeof kinds[0]);

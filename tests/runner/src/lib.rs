@@ -30,7 +30,9 @@ use std::time::Duration;
 pub use afield_runner_macros::test;
 #[doc(hidden)]
 pub use inventory::submit;
-pub use needs::{PATH, find, missing, require, require_fuse, require_namespaces, require_x86_64};
+pub use needs::{
+    PATH, find, missing, require, require_fuse, require_namespaces, require_urgent_pairs, require_x86_64,
+};
 pub use process::{current_name, skip};
 pub use runner::{Runner, Spawn};
 

@@ -1,8 +1,12 @@
 //! Checks for what a test needs. Each ends the test if the machine lacks it.
 
 use std::fs::File;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use rustix::io::Errno;
+use rustix::net::SendFlags;
 
 use crate::skip;
 
@@ -37,6 +41,14 @@ pub fn require(tools: &[&str]) {
 pub fn require_x86_64(feature: &str) {
     if std::env::consts::ARCH != "x86_64" {
         skip(&format!("needs x86-64 for {feature}"));
+    }
+}
+
+/// Skips the test if the kernel is built without `MSG_OOB` for UNIX sockets.
+pub fn require_urgent_pairs() {
+    let (one, _other) = UnixStream::pair().expect("a socket pair");
+    if rustix::net::send(one, b"!", SendFlags::OOB) == Err(Errno::OPNOTSUPP) {
+        skip("needs a kernel with CONFIG_AF_UNIX_OOB");
     }
 }
 

@@ -68,10 +68,10 @@ fn shared_memory_case(giver: &str, taker: &str, kind: &str) -> Case {
 
 /// Builds a case in which a guest's attempts to pass descriptors to a process at home must fail with
 /// `EOPNOTSUPP`. `reasons` lists text that afield's diagnostics must contain.
-fn refusing(program: &'static str, reasons: &str) -> Case {
+fn refusing(program: &'static str, kind: &str, reasons: &str) -> Case {
     Case::home(&format!(
-        r#"AFIELD_VERBOSE=true $AF $BIN/{program} give refused place > given 2> told &
-$BIN/{program} take refused place > /dev/null; wait $!
+        r#"AFIELD_VERBOSE=true $AF $BIN/{program} give {kind} place > given 2> told &
+$BIN/{program} take {kind} place > /dev/null; wait $!
 if [ -z "$AF" ]; then
     sed -i '/^sendmsg/s/: 1$/: EOPNOTSUPP/' given
 fi
@@ -139,7 +139,7 @@ cases! {
     child_promoted: promotion_case("child");
     /// If afield cannot pass a guest's descriptor to a process at home, the descriptor stays intact and the
     /// reason is reported.
-    refused_to_be_promoted: refusing("entrusting", "'an epoll instance is' 'its epoll registration'");
+    refused_to_be_promoted: refusing("entrusting", "refused", "'an epoll instance is' 'its epoll registration'");
     shared_memory_of_home: shared_memory_case("", "$AF", "plain");
     shared_memory_of_guests: shared_memory_case("$AF", "$AF", "plain");
     shared_memory_of_a_guest: shared_memory_case("$AF", "", "plain");
@@ -147,7 +147,7 @@ cases! {
     shared_memory_without_descriptors: shared_memory_case("$AF", "", "closed");
     shared_memory_of_a_family: shared_memory_case("$AF", "", "family");
     shared_memory_of_a_family_at_home: shared_memory_case("", "$AF", "family");
-    shared_memory_refused: refusing("common", "'maps it without a descriptor'");
+    shared_memory_refused: refusing("common", "refused", "'maps it without a descriptor'");
     python_pipe_promoted: python_handing(PYTHON);
     pair_promoted: pairing("stream");
     pair_promoted_with_both_ends: pairing("both");
@@ -160,8 +160,12 @@ cases! {
     pair_promoted_while_others_send: pairing("streaming");
     pair_promoted_and_watched: pairing("watched");
     pair_promoted_for_descriptors: pairing("passing");
-    pair_refused_to_be_promoted: refusing("pairing", "'credentials' 'out-of-band data' \
+    pair_refused_to_be_promoted: refusing("pairing", "refused", "'credentials' \
         'does not expose all queued messages' 'its peer is closed' 'in-flight descriptors'");
+    pair_with_urgent_data_refused: {
+        afield_runner::require_urgent_pairs();
+        refusing("pairing", "urgent", "'out-of-band data'")
+    };
     python_pair_promoted: python_handing(PYTHON_PAIR);
     offsets_handed_on: descriptor_passing_case("$AF", "$AF", "offsets");
     offsets_handed_home: descriptor_passing_case("$AF", "", "offsets");

@@ -15,6 +15,9 @@ fn scenario(words: &str, mode: Mode) {
     if words.starts_with("sample ") {
         afield_runner::require_x86_64("the stored checkpoints");
     }
+    if words == "urgent_pair" {
+        afield_runner::require_urgent_pairs();
+    }
 
     let mut arena = Arena::new(mode);
     arena.set_grace("600");
@@ -125,7 +128,8 @@ scenarios! {
     changes_through_hard_links_are_undone: "hard_links";
     a_file_that_an_orphan_shares_is_not_copied: "orphan";
     an_orphan_on_a_node_is_saved_or_named: "guest_orphan";
-    data_around_an_urgent_byte_is_not_changed: "urgent";
+    data_around_an_urgent_byte_is_not_changed: "urgent_connection";
+    a_pair_with_an_urgent_byte_is_refused: "urgent_pair";
     state_that_cannot_be_saved_is_named: "unsaved_state";
     an_open_writer_and_a_missing_log_are_named: "open_writer";
     the_lock_of_an_open_file_prevents_undoing: "lock_without_pid open_file";

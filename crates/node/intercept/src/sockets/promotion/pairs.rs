@@ -346,7 +346,11 @@ mod tests {
         rustix::io::write(&other, b"by somebody").unwrap();
         assert_eq!(look_both(&one, &other), Err(Refusal::Credentials));
         let (one, other) = UnixStream::pair().unwrap();
-        rustix::net::send(&one, b"urgent", SendFlags::OOB).unwrap();
-        assert_eq!(look_both(&one, &other), Err(Refusal::Urgent));
+        let expected = match rustix::net::send(&one, b"urgent", SendFlags::OOB) {
+            // The kernel is built without `CONFIG_AF_UNIX_OOB`.
+            Err(rustix::io::Errno::OPNOTSUPP) => None,
+            sent => sent.map(|_| Some(Refusal::Urgent)).unwrap(),
+        };
+        assert_eq!(look_both(&one, &other).err(), expected);
     }
 }
