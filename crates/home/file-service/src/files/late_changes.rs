@@ -10,7 +10,7 @@
 //! The node gives a request a former view if its guest has read the file before the change, and not since.
 //!
 //! So that logs can be shared and rotated, the rule does not apply to appends, to writes at or beyond the end, or to open files that were
-//! only renamed or removed. Nor does it apply to writes under a lock on the file or under git's `NAME.lock`, to stores to a mapping, or to untracked compiled files. Inherited
+//! only renamed or removed. Nor does it apply to writes under a lock on the file or under git's `NAME.lock`, to git's drafts of messages, to stores to a mapping, or to untracked compiled files. Inherited
 //! descriptors do not pass through here. Where events are lost or missing, the file's ctime decides.
 
 use std::collections::BTreeSet;
@@ -348,17 +348,22 @@ impl Trial<'_> {
         (is_recent && !own_changes::is_latest(self.tree, status)).then_some(missed)
     }
 
-    /// Returns whether an entry is a lock of git's, or has one. git has waited for that, and has then checked what it had read before.
-    fn is_locked_by_git(&self, path: &Path, (directory, name): (u64, &CStr)) -> bool {
+    /// Returns whether an entry is git's own, and git does not rely on the version that the request has `missed`.
+    fn is_settled_by_git(&self, missed: Missed, path: &Path, (directory, name): (u64, &CStr)) -> bool {
         const SUFFIX: &[u8] = b".lock";
-        let has_lock = || {
-            let lock = CString::new([name.to_bytes(), SUFFIX].concat());
-            lock.is_ok_and(|lock| self.status((directory, &lock)).is_some())
+        let bytes = name.to_bytes();
+        // git has waited for the lock, and has then checked what it had read before.
+        let is_locked = || {
+            let lock = CString::new([bytes, SUFFIX].concat());
+            bytes.ends_with(SUFFIX) || lock.is_ok_and(|lock| self.status((directory, &lock)).is_some())
         };
-        path.parent()
-            .and_then(Area::of)
-            .is_some_and(|area| area != Area::Files)
-            && (name.to_bytes().ends_with(SUFFIX) || has_lock())
+        // Each command writes these anew, without a lock.
+        let is_scratch = bytes.ends_with(b"_EDITMSG") || bytes == b"FETCH_HEAD";
+        // Each command reads the state that it needs, whatever an earlier one has read. Users edit only the configuration.
+        let is_read_again = matches!(missed, Missed::Unread) && !bytes.starts_with(b"config");
+
+        let area = path.parent().and_then(Area::of);
+        area.is_some_and(|area| area != Area::Files) && (is_scratch || is_read_again || is_locked())
     }
 
     /// Returns the collision with a change that the request has `missed`, unless the two are as good as simultaneous.
@@ -371,7 +376,7 @@ impl Trial<'_> {
         };
         if bytecode::is_cache(self.tree, directory)
             || !is_at_stake
-            || self.is_locked_by_git(&path, (directory, name))
+            || self.is_settled_by_git(missed, &path, (directory, name))
         {
             return None;
         }

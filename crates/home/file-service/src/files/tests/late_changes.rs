@@ -100,6 +100,27 @@ fn gits_lock_makes_a_change_timely() {
 }
 
 #[test]
+fn git_may_replace_its_drafts_and_what_an_earlier_command_has_read() {
+    let (client, _) = late_client();
+    fs::create_dir(client.path(".git")).unwrap();
+    let directory = client.inode(".git");
+    client.lookup(directory, "HEAD").unwrap();
+    as_user(
+        &client,
+        "cd .git; echo new | tee COMMIT_EDITMSG FETCH_HEAD MERGE_MSG > config",
+    );
+
+    let remove = |name| serve(&client, Opcode::Unlink, directory, &[&z(name)]);
+    assert_eq!(
+        ["MERGE_MSG", "COMMIT_EDITMSG", "FETCH_HEAD"].map(remove),
+        [ENDS_JOB, SUCCEEDS, SUCCEEDS]
+    );
+    give_back(&client, Delegation::View(u64::MAX));
+    give_back(&client, Delegation::View(0));
+    assert_eq!(["config", "MERGE_MSG"].map(remove), [ENDS_JOB, SUCCEEDS]);
+}
+
+#[test]
 fn a_write_may_only_extend_the_file() {
     let (client, inode) = late_client();
     let handle = client.open(inode, libc::O_WRONLY).unwrap().handle;
