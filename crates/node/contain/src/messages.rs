@@ -80,5 +80,14 @@ pub(crate) enum WatchRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum WatchReport {
     Added(Result<i32, Errno>),
+    /// Whole events.
     Events(Vec<u8>),
+}
+
+/// Splits what was read from an `inotify` instance into its events.
+pub(crate) fn watch_events(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = u32::from_ne_bytes(*bytes.as_chunks().0.get(3)?);
+        bytes.split_off(..size_of::<libc::inotify_event>() + length as usize)
+    })
 }

@@ -25,11 +25,10 @@ use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType};
 
 use super::Init;
 use super::calls::{self, EXECUTE, SUCCESS, Verdict};
-use crate::messages::{ToRelay, WatchReport, WatchRequest};
+use crate::messages::{ToRelay, WatchReport, WatchRequest, watch_events};
 
-/// The default of `fs.inotify.max_queued_events`.
-const EVENTS_MAX: usize = 16384;
-const HEADER_BYTES: usize = size_of::<libc::inotify_event>();
+/// Several times the default of `fs.inotify.max_queued_events`, since home's events arrive a whole queue at a time.
+const EVENTS_MAX: usize = 4 * 16384;
 /// Watches turn caches off, so the next command in a shell should find them gone.
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -262,11 +261,11 @@ impl Events {
     }
 
     /// Adds what was read from one of the real instances.
-    fn add(&mut self, side: fn(i32) -> Watch, mut bytes: &[u8]) {
-        while let [watch, mask, _, length, ..] = *bytes.as_chunks().0
-            && let Some((record, rest)) =
-                bytes.split_at_checked(HEADER_BYTES + u32::from_ne_bytes(length) as usize)
-        {
+    fn add(&mut self, side: fn(i32) -> Watch, bytes: &[u8]) {
+        for record in watch_events(bytes) {
+            let [watch, mask, ..] = *record.as_chunks().0 else {
+                continue;
+            };
             let (watch, mask) = (side(i32::from_ne_bytes(watch)), u32::from_ne_bytes(mask));
             if mask & libc::IN_Q_OVERFLOW != 0 {
                 self.push(event(-1, mask));
@@ -277,7 +276,6 @@ impl Events {
             if mask & libc::IN_IGNORED != 0 {
                 self.numbers.remove(&watch);
             }
-            bytes = rest;
         }
     }
 
@@ -321,7 +319,7 @@ mod tests {
             assert_eq!(record[..4], 2_i32.to_ne_bytes());
             assert_eq!(
                 record[12..16],
-                ((record.len() - HEADER_BYTES) as u32).to_ne_bytes()
+                ((record.len() - size_of::<libc::inotify_event>()) as u32).to_ne_bytes()
             );
         }
     }

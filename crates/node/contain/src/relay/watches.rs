@@ -6,11 +6,18 @@ use std::sync::Arc;
 
 use afield_guests::contained::Channel;
 use afield_linux::Errno;
+use rustix::buffer::spare_capacity;
 use rustix::event::PollFlags;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 use super::tasks::{Task, Tasks};
-use crate::messages::{WatchReport, WatchRequest};
+use crate::messages::{WatchReport, WatchRequest, watch_events};
+
+/// Each read takes a round trip, so it must empty home's queue. This fits a full one with short names.
+const READ_BYTES: usize = 512 << 10;
+
+/// The size from which events are sent to init.
+const REPORT_BYTES: usize = 8 << 10;
 
 pub(super) struct Watcher {
     init: Channel<WatchReport, WatchRequest>,
@@ -51,11 +58,23 @@ impl Task for Watcher {
         // Init closes the channel when the job has closed its descriptor.
         let report = match (&self.instance, events) {
             (Some(instance), [request, _]) if request.is_empty() => {
-                let mut bytes = [0; 8192];
-                match rustix::io::read(instance, &mut bytes).map_err(Errno::from) {
+                let (mut bytes, mut events) = (Vec::with_capacity(READ_BYTES), Vec::new());
+                match rustix::io::read(instance, spare_capacity(&mut bytes)).map_err(Errno::from) {
                     Err(Errno::EAGAIN | Errno::EINTR) => return Ok(true),
-                    count => WatchReport::Events(bytes[..count?].to_vec()),
+                    count => _ = count?,
                 }
+                for event in watch_events(&bytes) {
+                    if events.len() >= REPORT_BYTES
+                        && self
+                            .init
+                            .send(&WatchReport::Events(std::mem::take(&mut events)))
+                            .is_err()
+                    {
+                        return Ok(false);
+                    }
+                    events.extend_from_slice(event);
+                }
+                WatchReport::Events(events)
             }
             _ => match self.init.receive() {
                 Ok(WatchRequest::Add { path, mask }) => WatchReport::Added(self.add(&path, mask)),
