@@ -21,7 +21,7 @@ const PATTERN_OVERHEAD_BYTES: usize = 64;
 /// The node's listing of a selection, or why it has none.
 pub(crate) type Listed = Result<Listing, String>;
 
-/// What a job's end waits for.
+/// The messages that a job's end waits for.
 #[derive(Debug)]
 pub(crate) struct Awaited {
     pub listings: Receiver<Listed>,

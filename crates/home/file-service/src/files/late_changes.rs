@@ -357,7 +357,7 @@ impl Trial<'_> {
             let lock = CString::new([bytes, SUFFIX].concat());
             bytes.ends_with(SUFFIX) || lock.is_ok_and(|lock| self.status((directory, &lock)).is_some())
         };
-        // Each command writes these anew, without a lock.
+        // Each command recreates these without a lock.
         let is_scratch = bytes.ends_with(b"_EDITMSG") || bytes == b"FETCH_HEAD";
         // Each command reads the state that it needs, whatever an earlier one has read. Users edit only the configuration.
         let is_read_again = matches!(missed, Missed::Unread) && !bytes.starts_with(b"config");
