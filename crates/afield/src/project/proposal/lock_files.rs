@@ -1,6 +1,7 @@
-//! Finds the files that cargo, Gradle, pre-commit and tox lock in every run, for the key `own`.
+//! Finds the files that cargo, Gradle and pre-commit lock in every run, for the key `own`.
 //!
 //! A build directory's locks are in its volume. `Cargo.lock` is a source file, which must not get a lease.
+//! Nor does tox's lock, for which `grep -r` at home would sometimes fail.
 //!
 //! Package stores are left out. An installer at home that adds the same package claims the same names, which would end the job.
 
@@ -44,9 +45,6 @@ pub(super) fn of_project(root: &Path) -> Vec<Entry> {
         };
         let paths = below(directory, &["db.db"]);
         entries.extend(paths.into_iter().map(|path| (path, "pre-commit's database")));
-    }
-    if has_any(root, &["tox.ini", "tox.toml", ".tox"]) {
-        entries.push((".tox/.pkg/file.lock".into(), "tox's lock"));
     }
     entries
 }

@@ -91,13 +91,8 @@ fn an_environment_with_cuda_or_rocm_gets_gpus() {
 
 #[test]
 fn own_names_the_files_that_tools_lock() {
-    for (files, name) in [
-        ("tox.ini", ".tox/.pkg/file.lock"),
-        (".pre-commit-config.yaml", "pre-commit/db.db"),
-    ] {
-        assert!(proposal(files).0.contains(name), "{files}");
-        assert!(!proposal("setup.py").0.contains(name));
-    }
+    assert!(proposal(".pre-commit-config.yaml").0.contains("pre-commit/db.db"));
+    assert!(!proposal("setup.py").0.contains("pre-commit/db.db"));
 
     let wrapper = "gradle/wrapper/gradle-wrapper.properties=distributionUrl=/gradle-8.5-bin.zip";
     let (text, _) = proposal(&format!("build.gradle {wrapper}"));
