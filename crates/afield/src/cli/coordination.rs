@@ -56,6 +56,7 @@ pub struct Lock {
     #[arg(
         long,
         value_enum,
+        ignore_case = true,
         value_name = "home|agreed|token",
         hide_possible_values = true
     )]

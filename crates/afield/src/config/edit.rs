@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::access::Key;
-use super::spelling::{fold_case, quote_sizes};
+use super::spelling::{self, quote_sizes};
 use super::{ConfigError, file};
 
 /// Replaces the text of the file at `path` with what `edit` makes of it, and returns whether that differs.
@@ -66,6 +66,9 @@ fn with_item(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Res
     let value = toml::Value::from(value);
     let source = quote_sizes(text);
     let edit = |node: &DeTable<'_>| match node.get(key) {
+        Some(single) if !single.get_ref().is_array() => {
+            Some((single.span(), format!("[{}, {value}]", &source[single.span()])))
+        }
         Some(list) => Some(match list.get_ref().as_array().and_then(|items| items.last()) {
             Some(last) => (last.span().end..last.span().end, format!(", {value}")),
             None => (list.span().start + 1..list.span().start + 1, value.to_string()),
@@ -118,12 +121,6 @@ fn validated(path: &Path, new: String, failed: &str) -> Result<String, ConfigErr
 /// A range of the text with quoted sizes, and its replacement.
 type Edit = (Range<usize>, String);
 
-/// Parses `source` with its keys in lower case.
-fn root_table(source: &str) -> Option<DeTable<'_>> {
-    let mut root = DeTable::parse(source).ok()?.into_inner();
-    fold_case(&mut root, false).ok().map(|()| root)
-}
-
 fn line_start(text: &str, offset: usize) -> usize {
     text[..offset].rfind('\n').map_or(0, |end| end + 1)
 }
@@ -151,7 +148,7 @@ fn edit_node(
     name: &str,
     edit: impl Fn(&DeTable<'_>) -> Option<Edit>,
 ) -> Option<String> {
-    let root = root_table(source)?;
+    let root = spelling::table(source).ok()?;
     let (range, replacement) = edit(root.get("node")?.get_ref().get(name)?.get_ref().as_table()?)?;
     let in_text = |offset: usize| {
         let earlier_lines = text
@@ -180,7 +177,7 @@ fn without_node(path: &Path, text: &str, name: &str, with_default: bool) -> Resu
     let source = quote_sizes(text);
     let mut expected = file::parse(path, &source)?.nodes;
     expected.remove(name);
-    let root = root_table(&source).ok_or_else(by_hand)?;
+    let root = spelling::table(&source).map_err(|_| by_hand())?;
     let mut spans = Vec::new();
     if let Some(node) = root.get("node").and_then(|nodes| nodes.get_ref().get(name)) {
         collect_spans(node, &mut spans);
@@ -255,6 +252,7 @@ mod tests {
             "node.a.address = 'a:1'\r\nnode.a.restrict = true",
             "node.a = { address = 'a:1', restrict = true }",
             "[node.a]\naddress = 'a:1'\nrestrict = true\nread = []",
+            "[node.a]\naddress = 'a:1'\nrestrict = True\nread = '/x' # sdk",
             "[node.a]\naddress = 'a:1'\nrestrict = true\nREAD = [\n '/x', # sdk\n]",
         ];
         let path = Path::new("c");

@@ -7,7 +7,7 @@ use afield_proto::place::{is_address, is_ssh, login_url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
-use toml::de::{DeTable, Deserializer};
+use toml::de::DeTable;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::access::{IDLE_SECONDS, NodeAccess};
@@ -150,20 +150,10 @@ pub fn parse_as<T: DeserializeOwned>(
         line: line_of(text, span.start),
         message: afield_text::printable(&message),
     };
-    let invalid = |error: toml::de::Error| {
-        (
-            error.span().unwrap_or(0..0),
-            error.message().trim_end().replace('\n', ", "),
-        )
-    };
-    let mut table = DeTable::parse(text)
-        .map_err(invalid)
-        .map_err(|invalid| spelling::name_pasted_character(text, invalid))
-        .map_err(located)?;
-    spelling::fold_case(table.get_mut(), false).map_err(located)?;
-    let file = T::deserialize(Deserializer::from(table.clone())).map_err(invalid);
+    let mut table = spelling::table(text).map_err(located)?;
+    let file = spelling::deserialize(&mut table);
     file.and_then(validate).map_err(|(span, message)| {
-        let message = match key_at(table.get_ref(), span.start) {
+        let message = match key_at(&table, span.start) {
             // serde quotes the unknown field, then each known one.
             Some(key) if message.starts_with("unknown field") => {
                 let known: Vec<_> = message.split('`').skip(3).step_by(2).collect();
@@ -414,7 +404,18 @@ mod tests {
             ("ON = 'a'\non = 'b'", "2: `on` is given twice"),
             ("on =\u{a0}'a'", "1: the line contains a no-break space"),
             ("\non = “a”", "2: the line contains a typographic"),
-            ("stay = 'ld'", "1: `stay`: invalid type"),
+            (
+                "stay = 3",
+                "1: `stay`: invalid type: integer `3`, expected a string",
+            ),
+            ("stay = { a = 1 }", "1: `stay`: invalid type: map"),
+            (
+                "layers.hide = '/a, /b'",
+                r#"1: `layers.hide`: write a list: ["/a", "/b"], or ["/a, /b"] if"#,
+            ),
+            ("node.a.command = 'ssh a'", "1: `node.a.command`: write a list"),
+            ("verbose = Tru", "1: invalid boolean"),
+            ("[agent]\n[agent]", "2: `agent` is given twice"),
             ("stay = ['ld',\n3]", "2: `stay`: invalid type"),
             ("[node.a]", "1: `node.a`: set exactly one"),
             ("[node.a]\naddress = 'x'", "2: `node.a.address`: expected HOST"),
@@ -424,12 +425,29 @@ mod tests {
             ("\n[node.home]", "2: `node.home`: this name is reserved"),
             ("runtime_dir = 'x'", "1: `runtime_dir`: not an absolute path"),
             ("[contents]\ndirectory = 'x'", "2: `contents.directory`: not an"),
-            ("on = 'a'\non = 'b'", "2: "),
+            (
+                "own = ['a']\nown = ['b']",
+                "2: `own` is given twice: keep one of them, and merge their lists",
+            ),
             ("on = 'a'\nverbose =\n", "2: "),
         ] {
             let error = parse(Path::new("c.toml"), text).unwrap_err().to_string();
             assert!(error.starts_with(&format!("c.toml:{expected}")), "{error}");
         }
+    }
+
+    #[test]
+    fn single_values_and_capitals_are_accepted() {
+        let typed = "spread = True\nstay = 'ld'\n[files]\ncache = FALSE\n[layers]\nhide = '/a'\n\
+            [node.a]\ncommand = 'sh'\ndirs = '/data:RO'\nrestrict = TRUE\nread = '/b'\n";
+        let file = parse(Path::new("c.toml"), typed).unwrap();
+        assert_eq!(with_line(typed, file.spread), Some((true, 1)));
+        assert_eq!(with_line(typed, file.stay), Some((vec!["ld".to_owned()], 2)));
+        assert_eq!(with_line(typed, file.files.cache), Some((false, 4)));
+        assert_eq!(file.layers.hide[0].0, Path::new("/a"));
+        assert_eq!(file.nodes["a"].value.to_string(), "`sh`");
+        assert_eq!(file.node_directories["a"], ["/data:RO"]);
+        assert_eq!(file.restricted["a"].read[0].0, Path::new("/b"));
     }
 
     #[test]

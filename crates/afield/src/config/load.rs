@@ -119,6 +119,7 @@ impl Settings {
             .set("--idle-seconds-max", options.idle_seconds_max);
         self.readers.set("--readers", options.readers);
 
+        self.fold_keyword_case();
         environment::check_values(&self)?;
         Ok(self)
     }

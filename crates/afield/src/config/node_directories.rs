@@ -8,8 +8,10 @@ use afield_link::resources::NodeDirectory;
 
 use super::{PathBase, Settings};
 
-/// The value that stands for no directory.
-pub const NONE: &str = "none";
+/// Returns whether `text` is the value that stands for no directory.
+pub fn is_none(text: impl AsRef<OsStr>) -> bool {
+    text.as_ref().eq_ignore_ascii_case("none")
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum SyntaxError {
@@ -24,7 +26,7 @@ pub enum SyntaxError {
 /// Parses a directory, without resolving its path in the job.
 pub fn parse(text: &OsStr, base: &PathBase) -> Result<NodeDirectory, SyntaxError> {
     let mut parts: Vec<&[u8]> = text.as_bytes().split(|&byte| byte == b':').collect();
-    let access = parts.pop_if(|last| matches!(*last, b"ro" | b"rw"));
+    let access = parts.pop_if(|last| matches!(&*last.to_ascii_lowercase(), b"ro" | b"rw"));
     let (source, target) = match parts[..] {
         [source @ [b'/', ..]] => (source, source),
         [source @ [b'/', ..], target @ [_, ..]] => (source, target),
@@ -34,7 +36,7 @@ pub fn parse(text: &OsStr, base: &PathBase) -> Result<NodeDirectory, SyntaxError
     Ok(NodeDirectory {
         target: base.expand(OsStr::from_bytes(target).as_ref()).into(),
         source: Some(OsStr::from_bytes(source).into()),
-        is_writable: !matches!(access, Some(b"ro")),
+        is_writable: !access.is_some_and(|word| word.eq_ignore_ascii_case(b"ro")),
     })
 }
 

@@ -48,6 +48,18 @@ impl Settings {
         settings
     }
 
+    /// Accepts `Any`, `Home` and `Embedded` in the `on` setting, unless a node has exactly that name.
+    pub(super) fn fold_keyword_case(&mut self) {
+        let word = self.on.value.to_ascii_lowercase();
+        let is_keyword = word == "any" || RESERVED_NAMES.contains(&&*word);
+        if is_keyword
+            && word != self.on.value
+            && matches!(self.target(), Err(ConfigError::UnknownNode { .. }))
+        {
+            self.on.value = word;
+        }
+    }
+
     /// Resolves the `on` setting to the location at which jobs run.
     pub fn target(&self) -> Result<Target, ConfigError> {
         self.target_of(&self.on.value)

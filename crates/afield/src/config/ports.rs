@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use afield_link::ports::PortPair;
-use serde::de::{self, Deserialize, Deserializer, SeqAccess, Unexpected, Visitor};
+use serde::de::{self, Deserialize, Deserializer, Unexpected, Visitor};
 
 const PORT: &str = "a port from 1 to 65535, or two as in \"HOME:JOB\"";
 
@@ -103,38 +103,6 @@ pub fn check(published: &[PortPair], at_home: &[PortPair]) -> Result<(), Conflic
         .iter()
         .find(is_ambiguous)
         .map_or(Ok(()), |one| Err(Conflict::AtHome(one.job)))
-}
-
-/// The value of `publish`: a list, or `"auto"` alone.
-#[derive(Debug)]
-pub struct PublishList(pub Vec<Publish>);
-
-impl<'de> Deserialize<'de> for PublishList {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ListVisitor)
-    }
-}
-
-struct ListVisitor;
-
-impl<'de> Visitor<'de> for ListVisitor {
-    type Value = PublishList;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("\"auto\", or a list of ports")
-    }
-
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<PublishList, E> {
-        match text.parse() {
-            Ok(Publish::Auto) => Ok(PublishList(vec![Publish::Auto])),
-            _ => Err(E::invalid_value(Unexpected::Str(text), &self)),
-        }
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut entries: A) -> Result<PublishList, A::Error> {
-        let entries = std::iter::from_fn(|| entries.next_element().transpose());
-        entries.collect::<Result<_, _>>().map(PublishList)
-    }
 }
 
 impl<'de> Deserialize<'de> for Publish {

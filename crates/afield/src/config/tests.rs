@@ -60,6 +60,17 @@ fn options_win_over_environment_over_file_over_defaults() {
 }
 
 #[test]
+fn a_node_takes_precedence_over_a_keyword_in_capitals() {
+    let on = |text| {
+        let file = Temporary::new(text);
+        Settings::resolve(&file.options(), &nothing).unwrap().on.value
+    };
+    assert_eq!(on("on = 'Home'"), "home");
+    assert_eq!(on("on = 'ANY'"), "any");
+    assert_eq!(on("on = 'Home'\nnode.Home.command = 'sh'"), "Home");
+}
+
+#[test]
 fn a_missing_file_matters_only_if_it_was_asked_for() {
     let environment = |name: &str| (name == "HOME").then(|| OsString::from("/nonexistent"));
     let settings = Settings::resolve(&Options::default(), &environment).unwrap();

@@ -9,7 +9,7 @@ use afield_view::{Access, View};
 
 use crate::cli::Run;
 use crate::cli::resources::ResourceOptions;
-use crate::config::node_directories::{NONE, parse};
+use crate::config::node_directories::{is_none, parse};
 use crate::config::{PathBase, Settings, Source, Target};
 use crate::failure::Failure;
 
@@ -35,7 +35,7 @@ pub fn requested(
             ..it
         })
     };
-    let given = options.node_dir.iter().filter(|text| *text != NONE);
+    let given = options.node_dir.iter().filter(|text| !is_none(text));
     let mut directories = given.map(|text| directory(text)).collect::<Result<Vec<_>, _>>()?;
     directories.extend(
         options
@@ -45,7 +45,7 @@ pub fn requested(
     );
 
     // An option takes the place of a saved directory with the same path.
-    for text in saved.iter().filter(|_| !options.node_dir.contains(&NONE.into())) {
+    for text in saved.iter().filter(|_| !options.node_dir.iter().any(is_none)) {
         let saved = directory(text.as_ref())?;
         if directories.iter().all(|other| other.target != saved.target) {
             directories.push(saved);

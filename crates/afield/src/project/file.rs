@@ -16,7 +16,7 @@ use toml::Spanned;
 
 use super::Checkout;
 use crate::config::file::{self, Invalid};
-use crate::config::ports::{self, Conflict, Port, Publish, PublishList};
+use crate::config::ports::{self, Conflict, Port, Publish};
 use crate::config::{ConfigError, PathBase, environment};
 
 pub const NAME: &str = afield_view::project_file::NAME;
@@ -36,7 +36,7 @@ pub struct Project {
     pub copy: Vec<Spanned<String>>,
     pub own: Vec<Spanned<PathBuf>>,
     download: Vec<Spanned<String>>,
-    publish: Option<Spanned<PublishList>>,
+    publish: Option<Spanned<Vec<Publish>>>,
     pub home_ports: Vec<Spanned<Port>>,
     pub private_tmp: bool,
     pub node_network: bool,
@@ -50,7 +50,9 @@ pub struct ProjectGpus(pub Option<Gpus>);
 impl<'de> Deserialize<'de> for ProjectGpus {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let count = match toml::Value::deserialize(deserializer)? {
-            toml::Value::String(word) if word == "all" => return Ok(Self(Some(Gpus::All))),
+            toml::Value::String(word) if word.eq_ignore_ascii_case("all") => {
+                return Ok(Self(Some(Gpus::All)));
+            }
             value => value.as_integer().and_then(|count| u16::try_from(count).ok()),
         };
         let count =
@@ -75,7 +77,7 @@ impl<'de> Deserialize<'de> for Contain {
         match toml::Value::deserialize(deserializer)? {
             toml::Value::Boolean(false) => Ok(Self::No),
             toml::Value::Boolean(true) => Ok(Self::Job),
-            toml::Value::String(word) if word == "project" => Ok(Self::Project),
+            toml::Value::String(word) if word.eq_ignore_ascii_case("project") => Ok(Self::Project),
             _ => Err(serde::de::Error::custom("expected true, false or \"project\"")),
         }
     }
@@ -83,7 +85,7 @@ impl<'de> Deserialize<'de> for Contain {
 
 impl Project {
     pub fn published(&self) -> &[Publish] {
-        self.publish.as_ref().map_or(&[], |list| &list.get_ref().0)
+        self.publish.as_ref().map_or(&[], |list| list.get_ref())
     }
 
     pub fn ports(&self) -> Ports {
@@ -153,7 +155,7 @@ impl Project {
             .retain(|name| names.contains(&normalized_name(name.get_ref())));
         self.home_ports.retain(|port| other.home_ports.contains(port));
         if let Some(list) = &mut self.publish {
-            list.get_mut().0.retain(|entry| other.published().contains(entry));
+            list.get_mut().retain(|entry| other.published().contains(entry));
         }
     }
 
@@ -419,6 +421,16 @@ mod tests {
             let error = parse(text.as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with(&format!("afield.toml:{expected}")), "{error}");
         }
+    }
+
+    #[test]
+    fn single_values_and_capitals_mean_the_same() {
+        let typed = "contain = 'Project'\ngpus = 'ALL'\nvolumes = 'a'\ncopy = 'a/b'\nown = '.'\n\
+            publish = 80\nhome_ports = '1:2'\ndownload = 'six'\nprivate_tmp = True";
+        let strict = "contain = 'project'\ngpus = 'all'\nvolumes = ['a']\ncopy = ['a/b']\nown = ['.']\n\
+            publish = [80]\nhome_ports = ['1:2']\ndownload = ['six']\nprivate_tmp = true";
+        let [typed, strict] = [typed, strict].map(|text| parse(text.as_bytes()).unwrap());
+        assert!(typed.is_equivalent(&strict));
     }
 
     #[test]

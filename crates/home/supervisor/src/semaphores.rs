@@ -3,7 +3,8 @@
 //! A process can leave its semaphores [at home](afield_abi::semaphore) only if its deputy can map them. Python
 //! unlinks a semaphore as soon as it has created it, and without privilege a mapping yields no descriptor.
 //!
-//! Only the job's 192 newest semaphores from glibc's `sem_open` are held.
+//! Only semaphores from glibc's `sem_open` are held. At [`HELD_MAX`], those that no process maps are dropped, and then the
+//! oldest, until a quarter of the list is free.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;

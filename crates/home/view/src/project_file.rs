@@ -8,7 +8,7 @@ use std::path::Path;
 
 use afield_linux::xdg::Base;
 use rustix::fs::{Mode, OFlags};
-use toml::{Table, Value};
+use toml::de::{DeTable, DeValue};
 
 /// The name of a project's file.
 pub const NAME: &str = "afield.toml";
@@ -24,13 +24,19 @@ pub(crate) fn names(root: &Path, target: &Path) -> io::Result<bool> {
     // It may be a FIFO.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let bytes = afield_text::file::read(File::from(rustix::fs::open(&path, flags, Mode::empty())?))?;
-    let table: Table = afield_text::file::decode(&bytes)
-        .parse()
-        .map_err(io::Error::other)?;
+    let text = afield_text::file::decode(&bytes);
+    let (table, errors) = DeTable::parse_recoverable(&text);
+    // The file may say `True`.
+    if let Some(error) = errors
+        .into_iter()
+        .find(|it| !it.message().starts_with("invalid boolean"))
+    {
+        return Err(io::Error::other(error));
+    }
 
-    let is_target = |entry: &Value| entry.as_str().is_some_and(|entry| root.join(entry) == target);
-    Ok(table.values().any(|value| match value {
-        Value::Array(entries) => entries.iter().any(is_target),
+    let is_target = |entry: &DeValue<'_>| entry.as_str().is_some_and(|entry| root.join(entry) == target);
+    Ok(table.get_ref().values().any(|value| match value.get_ref() {
+        DeValue::Array(entries) => entries.iter().any(|entry| is_target(entry.get_ref())),
         single => is_target(single),
     }))
 }

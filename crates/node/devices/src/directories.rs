@@ -56,13 +56,10 @@ impl DirectoryGrant {
     /// Adds the value of one `dirs=` option. Returns false if it is malformed.
     #[must_use]
     pub fn add(&mut self, value: &str) -> bool {
-        let path = value
-            .strip_suffix(":ro")
-            .or(value.strip_suffix(":rw"))
-            .unwrap_or(value);
-        let is_valid = check_path(Path::new(path)).is_ok() && !path.contains(':');
-        self.trees
-            .extend(is_valid.then(|| (path.into(), !value.ends_with(":ro"))));
+        let (path, access) = value.split_once(':').unwrap_or((value, "rw"));
+        let writes = access.eq_ignore_ascii_case("rw");
+        let is_valid = check_path(Path::new(path)).is_ok() && (writes || access.eq_ignore_ascii_case("ro"));
+        self.trees.extend(is_valid.then(|| (path.into(), writes)));
         is_valid || value.eq_ignore_ascii_case("none")
     }
 

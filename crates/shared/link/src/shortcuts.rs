@@ -186,7 +186,9 @@ impl FromStr for Shortcuts {
     /// Parses names that are separated by commas or spaces.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let find = |name: &str| {
-            let found = Shortcut::ALL.iter().find(|shortcut| shortcut.name() == name);
+            let found = Shortcut::ALL
+                .iter()
+                .find(|shortcut| shortcut.name().eq_ignore_ascii_case(name));
             found.copied().ok_or_else(|| UnknownShortcut(name.to_owned()))
         };
         text.split([',', ' '])

@@ -11,7 +11,7 @@ use afield_proto::text::strip_os_error_codes;
 use super::pod;
 use crate::cli::nodes::NodeAdd;
 use crate::config::access::{Key, key};
-use crate::config::node_directories::{NONE, check_saved};
+use crate::config::node_directories::{check_saved, is_none};
 use crate::config::node_storage::host_name;
 use crate::config::{Settings, edit, slurm};
 use crate::failure::Failure;
@@ -142,7 +142,7 @@ fn accept(
 
 /// Returns the key and TOML value that save the arguments of `--node-dir`, if there are any.
 pub fn saved_key(given: &[String]) -> Result<Option<Key>, Failure> {
-    let directories = Vec::from_iter(given.iter().map(String::as_str).filter(|text| *text != NONE));
+    let directories = Vec::from_iter(given.iter().map(String::as_str).filter(|text| !is_none(text)));
     for text in &directories {
         check_saved(text).map_err(|why| failure!("--node-dir {text}: {why}"))?;
     }

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::DeValue;
 
 use super::{CONTAIN, List, Proposal, gpus, objection_to_root};
-use crate::config::spelling::fold_case;
+use crate::config::spelling;
 use crate::project::{Project, ProjectFile};
 
 /// The proposals that a file lacks.
@@ -41,11 +41,11 @@ fn amended(root: &Path, mut text: String, project: &Project) -> Option<(String, 
 
     // `contain = false` or `gpus = 0` is the user's choice.
     let mut additions = String::new();
-    if !table_of(&text)?.contains_key("contain") {
+    if !spelling::table(&text).ok()?.contains_key("contain") {
         additions += CONTAIN;
         text += CONTAIN;
     }
-    if !table_of(&text)?.contains_key("gpus") {
+    if !spelling::table(&text).ok()?.contains_key("gpus") {
         let key = gpus::propose(root);
         additions += key;
         text += key;
@@ -54,7 +54,7 @@ fn amended(root: &Path, mut text: String, project: &Project) -> Option<(String, 
     let proposal = Proposal::new(root, project);
     for list in [proposal.volumes, proposal.copy, proposal.own, proposal.download] {
         additions += &list.text();
-        text = match table_of(&text)?.get(list.key) {
+        text = match spelling::table(&text).ok()?.get(list.key) {
             _ if list.lines.is_empty() => continue,
             Some(array) => extended(&text, array, &list)?,
             None => text.clone() + &list.text(),
@@ -63,14 +63,15 @@ fn amended(root: &Path, mut text: String, project: &Project) -> Option<(String, 
     Some((additions, text))
 }
 
-fn table_of(text: &str) -> Option<DeTable<'_>> {
-    let mut table = DeTable::parse(text).ok()?.into_inner();
-    fold_case(&mut table, false).ok().map(|()| table)
-}
-
-/// Inserts the lines of `list` before the closing bracket of `array`.
+/// Inserts the lines of `list` before the closing bracket of `array`. A single value becomes a list.
 fn extended(text: &str, array: &Spanned<DeValue<'_>>, list: &List) -> Option<String> {
-    let last = array.get_ref().as_array()?.last();
+    let Some(entries) = array.get_ref().as_array() else {
+        let (before, after) = (text.get(..array.span().start)?, text.get(array.span().end..)?);
+        let single = text.get(array.span())?;
+        return Some(format!("{before}[{single},\n{}]{after}", list.lines));
+    };
+
+    let last = entries.last();
     let closing = array.span().end.checked_sub(1)?;
     let gap = last.map_or(array.span().start + 1, |last| last.span().end)..closing;
     let (before, between, after) = (text.get(..gap.start)?, text.get(gap)?, text.get(closing..)?);

@@ -446,6 +446,10 @@ fn an_amendment_adds_only_what_is_missing() {
          own = ['db',\n    \".\", # the whole checkout\n]\n"
     );
     assert_eq!(
+        amended("contain = True\nvolumes = 'build' # mine\nown = '.'").unwrap(),
+        "contain = True\nvolumes = ['build',\n    \".mypy_cache\", # mypy's cache\n] # mine\nown = '.'\n"
+    );
+    assert_eq!(
         amended("contain = true\nvolumes = ['./build', '.mypy_cache/']\nown = ['./']"),
         None
     );
@@ -458,6 +462,7 @@ fn an_amendment_keeps_every_character_and_entry() {
         "",
         "\u{feff}# mine\r\nOWN = [ ]\r\nvolumes = ['a', # ]\r\n]\r\ncopy = ['a/b'\r\n,]",
         "contain = true\npublish = [80]\nown = [ # none\n  ]",
+        "contain = True\nown = 'a' # one\nvolumes = \"b\"",
     ];
     afield_fuzz::run(&seeds.map(Vec::from), |_, bytes| {
         let old = files.file(bytes);
