@@ -38,7 +38,7 @@
 //!
 //! The next automatic copy dates the editor's files 2 + `generation` seconds after the epoch.
 //!
-//! 0.7.0 writes version 2 without `volume`, `origin` and `removed_on`, and ignores them.
+//! `volume`, `origin` and `removed_on` are optional.
 //!
 //! Version 1 lacks `identity`, `outdated`, and the fields of a file after `digest`. The next copy rewrites it as
 //! version 2. The time of such a file's arrival, its `ctime`, then stands in for `source_modified`.

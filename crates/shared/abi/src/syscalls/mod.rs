@@ -613,8 +613,7 @@ pub fn markdown() -> String {
 
 const MARKDOWN_HEAD: &str = "# System calls
 
-Where each system call of a guest is executed. This page is generated from the table in `crates/shared/abi/src/syscalls` by
-`afield syscalls --markdown`; a test checks that they match.
+Where each system call of a guest is executed. `afield syscalls --markdown` prints this page.
 
 | class | meaning |
 |---|---|

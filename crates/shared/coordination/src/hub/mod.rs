@@ -4,28 +4,12 @@
 //! [`mark_unreachable`](Hub::mark_unreachable) and [`mark_reachable`](Hub::mark_reachable), and call [`advance`](Hub::advance) at the time
 //! returned by [`deadline`](Hub::deadline). Then call [`poll`](Hub::poll) until it returns `None`.
 //!
+//! `docs/reference/coordination.md` specifies the requests. afield itself also uses these:
+//!
 //! | request | replies |
 //! |---|---|
-//! | `lock NAME [shared] [wait=S] [lease=S] [notify]` | `granted token=N`, possibly followed by `lost` and, with `notify`, by `wanted` when another client waits; or `timeout` |
-//! | `unlock NAME` | `ok`; `error` |
-//! | `holds NAME token=N` | `yes`; `no` |
 //! | `raise NAME token=N`, from a holder | `ok`: N is now the holder's fencing token, and all later ones are higher |
-//! | `locks` | `locks`, with a line for each holder and waiter |
-//! | `send NAME [wait=S] [direct] [ack=none\|kept\|received]` | `sent`; `full`; `nobody`; `timeout`; `gone` |
-//! | `call NAME [wait=S] [direct]` | `answer`; `full`; `nobody`; `timeout`; `gone` |
-//! | `receive NAME [wait=S] [done=N]` | `message number=N from=PID [call] [again]`; `nothing` |
-//! | `done number=N` | `ok`; `late` |
-//! | `mailboxes` | `mailboxes`, with a line for each |
-//! | `publish NAME [version=V] [address=A] [homes=KEY,...] [service=ID]` | `published service=ID` |
-//! | `find [NAME] [version=V] [service=ID] [pid=N] [wait=S] [watch]` | `found`, with a line for each; `missing`; later `came` and `gone` |
-//! | `services` | `services`, with a line for each |
-//! | `log [after=T] [wait=S]` | `log`, with a line for each event |
-//! | `cancel id=X` | none, although the request's own reply may still arrive |
 //! | `from KEY`, as the first request | none: permanently marks the client as belonging to this home |
-//!
-//! Any request may carry `id=`, which its replies echo, and `time=`, a logical time that the request is
-//! ordered after. Durations are in seconds. A request without `wait=` waits forever, and one with `wait=0`
-//! does not wait. Closing a connection releases everything that it holds.
 
 mod answers;
 mod requests;
