@@ -1,7 +1,7 @@
 //! `afield run --fallback`: runs a job at home if its node is down or not saved.
 //!
 //! The decision precedes the job, so nothing runs twice. It rests on a query instead of the job's own start,
-//! because a job waits for an hour if the node of an existing session falls silent.
+//! because a job waits for the whole grace period if the node of an existing session falls silent.
 
 use std::time::Instant;
 

@@ -5,14 +5,14 @@
 //! since a duplicate would keep the file open after the guest closes it. The guest's other files appear as
 //! `O_PATH` descriptors, which do not affect locks or count as readers or writers.
 //!
-//! The mirror is only informational, and lags by up to two seconds. If a descriptor number is taken, the file
-//! appears under a different one.
+//! The mirror is only informational, and lags because the node polls (`afield_daemon::open_files`). If a
+//! descriptor number is taken, the file appears under a different one.
 //!
 //! # Differences from Linux
 //!
-//! Descriptors 4096 and higher, node-local pipes and `epoll` instances, and private files are missing. Files have no access
-//! mode letter. Duplicate descriptors and `/dev/null` are not counted as uses. A socket watched with
-//! `EPOLLET` may appear under another number if it had unread input, and may report `EPOLLOUT` once more when
+//! Descriptors from [`DESCRIPTORS_REPORTED_MAX`] on, node-local pipes and `epoll` instances, and private files are missing.
+//! Files have no access mode letter. Duplicate descriptors and `/dev/null` are not counted as uses. A socket watched
+//! with `EPOLLET` may appear under another number if it had unread input, and may report `EPOLLOUT` once more when
 //! it gets its number. A renumbered descriptor is listed twice while an earlier call still blocks on it. A
 //! few of the deputy's own descriptors appear at 220 and higher, and `lsof -K` also shows the agent's.
 

@@ -13,7 +13,8 @@
 //!
 //! While a file with a spare inode is open and empty, its times may be a round trip too early.
 //!
-//! Under `--own`, a new file's birth time can be two seconds too early. `files.shortcuts_off = ["spare-inodes"]` prevents that.
+//! Under `--own`, a new file's birth time can be slightly too early (`afield_file_client::spares`).
+//! `files.shortcuts_off = ["spare-inodes"]` prevents that.
 //!
 //! Under `--own`, a hard link becomes a copy if another process removes the source's last name within a round trip. The job's
 //! `fchmod` of a descriptor that it has opened before then fails with `ESTALE`.

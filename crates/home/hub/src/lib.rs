@@ -10,7 +10,8 @@
 //! node is unreachable. Once a second, the thread therefore checks which clients are guests on unreachable
 //! nodes, and reports them to the state machine.
 //!
-//! If the agent is killed, the holders of locks exit, and the next agent grants no locks for 12 s.
+//! If the agent is killed, the holders of locks exit, and the next agent grants no locks for
+//! [`AUTHORITY_SILENCE_MAX`].
 
 mod agent;
 mod cached_locks;

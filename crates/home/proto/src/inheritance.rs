@@ -1,6 +1,6 @@
 //! Compares what the agent has inherited from the command that started it with what a later caller has.
 //!
-//! The agent opens, creates and changes files for all jobs, and may be ten hours old. An idle agent that differs is
+//! The agent opens, creates and changes files for all jobs, and may be many hours old. An idle agent that differs is
 //! [replaced](crate::start::connect_for_job). The table says what happens if it is in use.
 //!
 //! | inherited | a caller that differs |

@@ -9,8 +9,8 @@
 //! Other jobs wait while the spool arrives. So it is [allowed](Spool::allow) to grow only as fast as the link can carry it,
 //! and catching up takes about as long as the outage at most.
 //!
-//! That rate is the link's last estimate, but at least 1 MiB/s. Each write counts about 300 bytes more than
-//! its size.
+//! That rate is the link's last estimate, but at least the daemon's `GROWTH_BYTES_PER_SECOND_MIN`. Each write counts
+//! about 300 bytes more than its size.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

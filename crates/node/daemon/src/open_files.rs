@@ -4,6 +4,9 @@
 //! are sent to home in the `descriptors` RPC. Files are identified with `name_to_handle_at`, which opens
 //! nothing and sends no FUSE request.
 //!
+//! A guest's program is reported at the first poll, and a newly opened file at the second. So home protects a
+//! program within a second, and shows an open file within two.
+//!
 //! Polling 200 sleeping guests costs 0.3 ms of CPU time per second, or 9 ms if they wake twice a second.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -420,7 +420,7 @@ impl Spawner {
     ) -> Result<(), SpawnError> {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
-        // Running guests need the rest, since the session inspects them through `/proc`.
+        // Running guests need the last eighth of the limit, since the session inspects them through `/proc`.
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
             .current
             .unwrap_or(u64::MAX);

@@ -2,6 +2,7 @@
 //!
 //! The node asks for them only once a guest has had to wait for a new file's inode number, and for twice as many at each
 //! further wait. It returns them all when one is a second old, because a file keeps its spare's birth time.
+//! The age is checked once a second, so that time can be two seconds too early.
 //!
 //! A spare inherits from its directory, so each [origin](crate::inodes::holding::Holding::origin) has its own. The first few come with
 //! the creation for which a job waits there anyway.

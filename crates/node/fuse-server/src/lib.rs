@@ -24,7 +24,7 @@
 //! | `read` into invalid memory past the end of a file | `EFAULT` if the file is not cached |
 //! | opening a small file that guests have just written, while home has no free descriptor | succeeds; operations that need home fail |
 //! | a file in a lower layer of overlayfs has several hard links | A node caches only the first name that it uses, and reads the others from home each time. |
-//! | `fdinfo` of a descriptor held at home | does not show file locks. A pidfd's process, `inotify` watches, and the state of an eventfd or timer appear only if a guest opens its own `fdinfo/N` by an absolute path. They are those at the time of `open`, which fails with `EOVERFLOW` beyond 256 KiB. |
+//! | `fdinfo` of a descriptor held at home | does not show file locks. A pidfd's process, `inotify` watches, and the state of an eventfd or timer appear only if a guest opens its own `fdinfo/N` by an absolute path. They are those at the time of `open`, which fails with `EOVERFLOW` beyond `DETAILS_BYTES_MAX` in `afield_proxies`. |
 //! | a guest closes an unlinked file | its blocks are freed within a few seconds |
 //! | mount ids | `statx` returns home's id for `STATX_MNT_ID`; a bind mount within one file system reports the enclosing mount. `STATX_MNT_ID_UNIQUE` and `fdinfo` return the node's ids. |
 //! | removing or renaming a mount point in a directory without write permission | `EBUSY` (from `unlink`, `EISDIR`) instead of `EACCES` |
@@ -43,15 +43,15 @@
 //! | a working directory below two consecutive directories that you may not search | `afield run` refuses to start. |
 //! | a call that fails for two reasons | It may report the other error. |
 //!
-//! Guests may see the daily update of an access time under `relatime` 50 minutes late. Several small writes
-//! may cause a single `IN_MODIFY`. With `files.cache` off, a mapping shows home's changes only when the guest
-//! queries the file's attributes.
+//! Guests may see the daily update of an access time under `relatime` only when the cached attributes expire
+//! (`LIFETIME` in the file client's `inodes`). Several small writes may cause a single `IN_MODIFY`. With
+//! `files.cache` off, a mapping shows home's changes only when the guest queries the file's attributes.
 //!
 //! Descriptors that are held at home:
 //!
 //! | case | difference |
 //! |---|---|
-//! | a pipe with high throughput, on a remote node | Home increases its capacity, up to 1 MiB. |
+//! | a pipe with high throughput, on a remote node | Home increases its capacity, up to `PIPE_BYTES` in `afield_streams`. |
 //! | reopening another user's pipe through `/dev/fd/N`, as after `su` | It succeeds instead of failing with `EACCES`. |
 //! | `fstat` of a terminal, pipe, FIFO or socket | Other processes' changes to its times, mode or owner show only after the guest's next operation on it that waits for home. |
 //! | a record lock that begins before `SEEK_CUR` or `SEEK_END` | may fail with `EINVAL` |
@@ -62,31 +62,31 @@
 //! | `open` of a socket through `/proc/self/fd` | succeeds instead of failing with `ENXIO` |
 //! | `mmap` of a stream | A one-byte mapping, which programs use as a probe, fails with `ENODEV`. A longer one succeeds, and accessing it raises `SIGBUS`. |
 //! | reopening a pipe or terminal that came from home | It keeps its access mode: a read end does not become a write end. |
-//! | `/proc/PID/fd/N` of a guest on another node | It shows the deputy's descriptors, which follow the guest's about a second late. |
+//! | `/proc/PID/fd/N` of a guest on another node | It shows the deputy's descriptors, which follow the guest's as `afield_daemon::open_files` polls them. |
 //! | `lseek` on a device, eventfd, timerfd or `inotify` instance | It fails with `ESPIPE`. |
 //! | `fadvise` on a pipe; a transfer of no bytes; `sendfile` or `splice` to an eventfd, or to a file on which another holder has since set `O_APPEND` | They may succeed instead of failing. A `splice` to a timerfd fails only once it has data. |
 //! | `pwrite` to a file on which another holder has since cleared `O_APPEND` | `ESPIPE`. Clear the flag in the job too. |
 //! | a mapped file that grows | The new part is accessible once the guest has queried the size or made a shared mapping. |
-//! | a terminal or pipe that is blocked when a signal ends the job | Up to 32 KiB of output may appear after the exit. |
+//! | a terminal or pipe that is blocked when a signal ends the job | Output that the agent has buffered may appear after the exit: for a terminal, up to `TERMINAL_BYTES` in `afield_streams`. |
 //!
-//! A removed file that `lsof` or `fuser` has shown at home can keep its disk space for a second.
+//! A removed file that `lsof` or `fuser` has shown at home can keep its disk space until the node's next poll.
 //!
 //! If a write fails after the job's first process has exited, the message also goes to the job's standard
 //! error, provided that the writer still has that open.
 //!
 //! A file system reports the device number of the enclosing one if it was mounted during the job, or is
-//! beyond the first 63. So do btrfs subvolumes that are not mount points, and all file systems on nodes
-//! before Linux 6.2.
+//! beyond the first [`FILE_SYSTEMS_MAX`](afield_link::wire::FILE_SYSTEMS_MAX). So do btrfs subvolumes that are
+//! not mount points, and all file systems on nodes before Linux 6.2.
 //!
 //! Other machines see a store to a mapped file before any message that follows it, and otherwise within 30 seconds.
-//! Stores reach home in the order of their addresses, and a failed one raises no `SIGBUS`. Writable shared mappings of
-//! over 64 MiB take space in the node's `TMPDIR` or `/var/tmp`. The data of an unnamed file in `/dev/shm` or of a
-//! private `/tmp` goes home when its descriptor leaves the node, a guest moves, or that space runs low.
+//! Stores reach home in the order of their addresses, and a failed one raises no `SIGBUS`. Writable shared mappings beyond
+//! the file client's `MEMORY_PAGES_MAX` take space in the node's `TMPDIR` or `/var/tmp`. The data of an unnamed file in
+//! `/dev/shm` or of a private `/tmp` goes home when its descriptor leaves the node, a guest moves, or that space runs low.
 //!
-//! A write at home to a running program succeeds in the program's first second, in a contained job, or if the agent may
-//! not use `ptrace`. An `open` with `O_NONBLOCK` at home very rarely fails with `EAGAIN`, because home tests for other
-//! writers with a brief lease. `IN_DELETE_SELF` and `IN_CLOSE_NOWRITE` can be seconds late. `link` or `unlink` can fail
-//! with `ENOENT` for a name that another machine has just made.
+//! A write at home to a running program succeeds until `afield_daemon::open_files` has reported the program, in a
+//! contained job, or if the agent may not use `ptrace`. An `open` with `O_NONBLOCK` at home very rarely fails with `EAGAIN`,
+//! because home tests for other writers with a brief lease. `IN_DELETE_SELF` and `IN_CLOSE_NOWRITE` can be seconds late.
+//! `link` or `unlink` can fail with `ENOENT` for a name that another machine has just made.
 
 mod barrier;
 mod call_kind;

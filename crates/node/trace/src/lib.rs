@@ -27,7 +27,7 @@
 //!
 //! | case | difference |
 //! |---|---|
-//! | a name written to `/proc/self/comm` | visible at home within a second |
+//! | a name written to `/proc/self/comm` | visible at home after the next poll of `afield_daemon::titles` |
 //! | a process at home signals a process group while a guest in it forks with that signal blocked | The signal is pending for the parent, but not for the child. |
 //! | a new job whose pid is in use as a thread id on the node | starts in an additional session |
 //! | `/dev/null` and similar devices | show an unmapped owner; `chmod` fails with `EPERM` |
@@ -42,7 +42,7 @@
 //! A blocked transfer continues after a move, checkpoint or freeze. Until more data has passed, a handler with
 //! `SA_RESTART` does not end the call, and a connection's error replaces its count.
 //!
-//! After `renice` by another process, a guest's priority follows within a second.
+//! After `renice` by another process, a guest's priority follows within the agent's `SWEEP_PERIOD`.
 //!
 //! A guest's `/proc/PID/stat` omits its children's CPU time, which `times` and `getrusage` report, and the
 //! `pos` in its `fdinfo` is wrong for a file whose offset is at home.
@@ -53,13 +53,14 @@
 //! | hard limits above those of the agent or the node | They are reduced to those. |
 //! | owner ids above 65535, on a node with subordinate ids | An unprivileged user sees 65534. |
 //!
-//! After `SIGSTOP`, a guest runs on for up to 0.1 s plus the link's latency. It may see a file change before a signal
-//! that was sent earlier. A `gdbserver` that writes to a pipe within the job needs `--on home`.
+//! After `SIGSTOP`, a guest runs on for up to the agent's `WATCH_PERIOD` plus the link's latency. It may see a file
+//! change before a signal that was sent earlier. A `gdbserver` that writes to a pipe within the job needs `--on home`.
 //!
 //! `ps` at home also shows helpers whose names begin with `afield:`, and a defunct thread in each deputy. `lsof` and
-//! `fuser` there show most of a guest's descriptors, up to two seconds late. A guest's `/proc/PID/task/TID/children` is
-//! empty if it is opened relative to `task` or `TID`, and lists the children from before a move under the main thread.
-//! On a node with another page size, `stat` and `statm` of a process at home count home's pages.
+//! `fuser` there show most of a guest's descriptors, once `afield_daemon::open_files` has reported them. A guest's
+//! `/proc/PID/task/TID/children` is empty if it is opened relative to `task` or `TID`, and lists the children from before
+//! a move under the main thread. On a node with another page size, `stat` and `statm` of a process at home count
+//! home's pages.
 //!
 //! # Locks
 //!

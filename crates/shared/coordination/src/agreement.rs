@@ -13,7 +13,8 @@
 //! [`handle_disconnect`](Agreement::handle_disconnect), then call [`poll`](Agreement::poll) until it returns
 //! `None`.
 //!
-//! A holder that loses its majority terminates its command within 9 s, and the next waiter gets the lock after 12 s.
+//! A holder that loses its majority terminates its command before the next waiter gets the lock. The timeouts in
+//! `afield_link::packets` ensure that.
 
 use std::collections::VecDeque;
 use std::time::Duration;

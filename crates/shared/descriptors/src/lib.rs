@@ -21,10 +21,10 @@
 //! these descriptor numbers. Record locks on a file that stays at home are not released by closing a
 //! duplicate, or by closing a descriptor that was opened on a node and never used for locking.
 //!
-//! Up to 32 regular files that a process opened at home are cached on its node, if they have a name and are
-//! neither locked, mapped for writing, shared with another process nor a standard stream. If afield cannot
-//! inspect a related process, such as `sshd`, they also need `O_CLOEXEC`. A pipe or memfd that moves gets a
-//! new inode number.
+//! Regular files that a process opened at home are cached on its node, up to `FILES_MAX` in the agent's
+//! `open_files::private`, if they have a name and are neither locked, mapped for writing, shared with another
+//! process nor a standard stream. If afield cannot inspect a related process, such as `sshd`, they also need
+//! `O_CLOEXEC`. A pipe or memfd that moves gets a new inode number.
 //!
 //! Any queued descriptor could refer to the process's pipes and files, so these then stay at home, and a move
 //! from a node waits if the socket belongs to the same job.

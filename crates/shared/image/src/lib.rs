@@ -43,7 +43,7 @@
 //!
 //! | the target | the move |
 //! |---|---|
-//! | has more registers | is refused if a signal stack is smaller than about 7.5 KiB, or the dynamic linker is not recognized |
+//! | has more registers | is refused if a signal stack is smaller than the target's `Cpu::signal_stack_bytes_min`, or the dynamic linker is not recognized |
 //! | saves registers in another layout | may wait for a signal handler to return; with Go, musl or generated code, a finished one can seem to be running |
 //!
 //! Such a move can damage a program that has stored the size of the `XSAVE` area, or a thread that has used AVX-512 and

@@ -18,7 +18,8 @@ use crate::config::Settings;
 use crate::failure::{EXIT_INTERNAL, Failure};
 use crate::output::{list, table};
 
-/// Time between `SIGTERM` and `SIGKILL` for a command that has lost its lock.
+/// Time between `SIGTERM` and `SIGKILL` for a command that has lost its lock. Together with
+/// `HOLDER_SILENCE_MAX`, it must stay below `AUTHORITY_SILENCE_MAX`, after which the next waiter gets the lock.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An acquired lock of any kind.

@@ -1,9 +1,9 @@
 //! `afield recover`, and what other commands show of undelivered writes and orphaned jobs.
 //!
-//! The next `afield ps`, `afield nodes` or job without `--spread` announces writes from an outage of 6 s or
-//! more, from before a restart, or of a killed job.
-//! `recover` warns if a file has changed since the fetch, or over three
-//! seconds after the last contact.
+//! The next `afield ps`, `afield nodes` or job without `--spread` announces writes from a long outage
+//! (`LONG_SILENCE` in the node's `keeper`), from before a restart, or of a killed job.
+//! `recover` warns if a file has changed since the fetch, or since the `cutoff_ms` that the node has set
+//! shortly after the last contact.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;

@@ -4,8 +4,8 @@
 //! home has recorded covers it. If a grant covers the copy too, the latest such one decides, since the node could
 //! otherwise read through the copy what it may no longer read itself.
 //!
-//! Home records the last 64 grants of a node. A destination that contains one of the user's symbolic links is refused,
-//! because the node may have made it.
+//! Home records only a node's latest grants (`GRANTS_MAX` in `afield_undelivered`). A destination that contains one
+//! of the user's symbolic links is refused, because the node may have made it.
 
 use std::ffi::OsStr;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! Evicts guests from a node that is short of memory. A guest migrates to another node if one has enough free
 //! memory, or else home; as a last resort it is swapped out to home's disk.
 //!
-//! A machine has enough if its free memory, less its reserve, is 1.25 times the guest's size. The reserve is
-//! a tenth of its memory, and at most 1 GiB.
+//! A machine has enough if its free memory, less its reserve, covers the guest's size and a margin.
+//! [`afield_sched::memory`] decides both amounts.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,8 +7,9 @@
 //! the limit, caches shrink to a minimum, and nodes may no longer keep unused files open. The last
 //! descriptors are reserved for serving what is already open: see [`DescriptorUsage`].
 //!
-//! Deputies and nodes have budgets too. A deputy keeps 3% of its hard limit for itself, so `socket` fails
-//! slightly early. A session refuses new jobs at seven eighths of the node's hard limit.
+//! Deputies and nodes have budgets too. A deputy keeps 3% of its hard limit for itself, but at most 128
+//! descriptors, so `socket` fails slightly early. A session's `spawner` refuses new jobs near the node's
+//! hard limit.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -3,7 +3,7 @@
 //! If such a write fails, the guest sees the error only at a later call on the file, such as `fsync` or
 //! `close`. Home therefore allows write-behind only where failure is unlikely. The file system must be local,
 //! be of a known type, and have at least 1 GiB available. The file's owner, group and project must have no
-//! detectable quota. The permission lasts 2 s, and writes renew it.
+//! detectable quota. The permission expires after the file client's `LEASE_DURATION`, and writes renew it.
 //!
 //! Home finishes each such write before handling the node's next message, so that any process that learns of
 //! the write sees the data. A slow disk would thus stall all of the node's messages. If a write blocks for 5

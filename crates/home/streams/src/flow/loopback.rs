@@ -7,7 +7,8 @@
 //! have seen, and requests on it wait.
 //!
 //! Connecting, socket options, the first transfers and the end of the stream wait for home, as do writes of
-//! over 64 KiB, and calls with an address or ancillary data. All data passes through home if
+//! over [`WRITE_BYTES_MAX`](afield_link::streams::WRITE_BYTES_MAX), and calls with an address or ancillary
+//! data. All data passes through home if
 //!
 //! * an end has `SO_RCVTIMEO`, `TCP_CORK`, `O_ASYNC` or a packet filter, or has been shut down or passed over
 //!   a socket;

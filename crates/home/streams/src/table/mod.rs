@@ -12,7 +12,8 @@
 //! invalidates the node's cached state instead of sending data. The guest's next read then goes to the
 //! deputy, which forwards the signal or event first.
 //!
-//! **Read-ahead.** Home peeks at up to about 4 MiB (`MSG_PEEK`). The data stays in home's kernel until the
+//! **Read-ahead.** Home peeks (`MSG_PEEK`) at up to about half of
+//! [`WINDOW_BYTES`](afield_link::streams::WINDOW_BYTES). The data stays in home's kernel until the
 //! guest has read it, so the TCP window, `FIONREAD` and `close` behave natively. If a similar amount has gone
 //! unused, home reports only readiness. Home also enlarges the receive buffer, because the kernel sizes it
 //! without knowing of the latency to the node.

@@ -3,7 +3,7 @@
 //! | a spread job | when |
 //! |---|---|
 //! | requests the first node of each command | at its start |
-//! | requests as many more as its waiting programs need, up to `count` | they have waited for CPUs for a second |
+//! | requests as many more as its waiting programs need, up to `count` | they have waited for CPUs for the agent's `SHORTAGE_TIME` |
 //! | releases a node, if `count` is above 1 | the node has had no guest for `idle_seconds` |
 //! | withdraws a request, if `count` is above 1 | no program has waited for `idle_seconds` |
 

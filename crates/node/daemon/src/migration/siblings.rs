@@ -14,7 +14,8 @@
 //! * is not pre-copied, as in a drain or before Linux 6.7, or moves to a node before Linux 5.19;
 //! * has shared memory other than semaphores, or another working directory, user or limits than the first
 //!   worker;
-//! * has waited 15 seconds for the first worker's copy, or comes 30 seconds after the last move to that node.
+//! * has waited 15 seconds for the first worker's copy, or comes after home has cleared the idle store (the agent's
+//!   `sent_pages`).
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;

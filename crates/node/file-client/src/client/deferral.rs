@@ -24,7 +24,8 @@
 //!
 //! Nothing is deferred if
 //!
-//! * the file system is not local, has quotas, or has less than 1 GiB or 32,768 inodes free;
+//! * the file system is not local, has quotas, or is short of space or inodes (`FREE_BYTES_MIN` and
+//!   `FREE_INODES_MIN` in the file service);
 //! * the directory has a default ACL or the set-group-ID bit, is in a private `/tmp`, or is above a hidden or
 //!   read-only path;
 //! * the job has `--audit`, `--scratch`, `--encrypt`, or devices without `--own`, or

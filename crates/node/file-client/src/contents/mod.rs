@@ -6,9 +6,9 @@
 //! The hashes of a large file arrive in `segments`, as it is read.
 //!
 //! While a guest has a file open for writing, all reads of the file go to home, because the hashes may be stale. The
-//! `changes` module caches the written data. Of a file over 256 MiB that is not a program, neither small
-//! scattered reads nor the written data are cached. A small file that only its owner may read is cached in memory alone: home marks
-//! those that guests read, and the node goes by the mode of those that they write.
+//! `changes` module caches the written data. Of a file over [`DATA_BYTES_MAX`](afield_link::contents::DATA_BYTES_MAX) that is not
+//! a program, neither small scattered reads nor the written data are cached. A small file that only its owner may read is cached in
+//! memory alone: home marks those that guests read, and the node goes by the mode of those that they write.
 //!
 //! This module does its own read-ahead, because an unprivileged user cannot enlarge the kernel's. The window grows
 //! from 256 KiB to 8 MiB, or less on a slow link. Reading the disk and hashing are [tasks](Load) for other threads.

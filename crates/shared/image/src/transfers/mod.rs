@@ -10,9 +10,9 @@
 //!
 //! A move can cut short `MSG_WAITALL` with a peek or ancillary data, and a blocked write if the process may not map
 //! code. A freeze at home or in a contained job cuts a blocked write if the process has its own seccomp filter. A
-//! contained write is also cut if its process is being debugged, or the session holds it for two seconds at the thaw.
-//! The end of a contained job's first process can cut short the others' `MSG_WAITALL` on an inherited socket.
-//! `pthread_cancel` runs no C++ destructors during a write that has been continued.
+//! contained write is also cut if its process is being debugged, or the session holds it at the thaw for longer than
+//! init waits (`STOP_TIME_MAX` in `afield_contain`). The end of a contained job's first process can cut short the others'
+//! `MSG_WAITALL` on an inherited socket. `pthread_cancel` runs no C++ destructors during a write that has been continued.
 
 pub(crate) mod continuation;
 

@@ -12,9 +12,10 @@
 //! The parent's `wait` returns before the guest is gone in these cases:
 //!
 //! * The link has been down for two seconds, or silent for four.
-//! * The writes have made no progress for a minute. A restricted node has one minute in all.
-//! * The agent may not use `ptrace`, `RLIMIT_NPROC` is below 1024, or a debugger has stopped the deputy
-//!   before.
+//! * The writes have made no progress for [`STALL_TIME_MAX`](afield_life::drain::STALL_TIME_MAX). A restricted
+//!   node has that long in all.
+//! * The agent may not use `ptrace`, `RLIMIT_NPROC` is below the deputy's `PROCESSES_MIN`, or a debugger has
+//!   stopped the deputy before.
 //!
 //! If the child's node is lost, a message says that its CPU time is missing from the parent's totals.
 //!

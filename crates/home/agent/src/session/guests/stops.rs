@@ -5,7 +5,7 @@
 //! in each round, which has to stay cheap for a thousand jobs.
 //!
 //! A stopped deputy still completes its unlock, and nothing overtakes its guest's output. If a debugger prevents either
-//! for 60 seconds, the job ends with 125.
+//! for [`DEBT_TIME_MAX`](afield_life::home::DEBT_TIME_MAX), the job ends with 125.
 //!
 //! A `SIGCONT` can be lost at the instant when an earlier `SIGTTIN` or `SIGTTOU` takes effect at home, or a `SIGTSTP`
 //! that was itself simultaneous with another signal or a move. So can a stop at the end of a move home, if the program

@@ -5,8 +5,8 @@
 //!
 //! A file over which a job was ended is renewed when the next one starts or ends.
 //!
-//! A stall of under a second counts only for tracked files. Nothing is done for a file that was already open or has been removed, a symbolic link
-//! or a directory listing.
+//! A stall shorter than [`LATE`](afield_link::outage::LATE) counts only for tracked files. Nothing is done for a file that was already open or has
+//! been removed, a symbolic link or a directory listing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -3,8 +3,8 @@
 //! Spooled writes are ordinary asynchronous ones, except for those that were waiting for home when the node noticed the
 //! outage. Home may have executed any part of these, so it completes each before it handles the next frame.
 //!
-//! A node starts to spool after 3 s without contact, up to an eighth of its available memory, and 60 MiB for one pipe
-//! or terminal. It does not spool for FIFOs or other terminals that the job has opened, terminals with `TOSTOP`,
+//! The node's `outage` module decides when to spool and how much, and `STREAM_BYTES_MAX` in `afield_streams` limits each
+//! pipe or terminal. A node does not spool for FIFOs or other terminals that the job has opened, terminals with `TOSTOP`,
 //! `O_SYNC` or `O_DIRECT`, or an escape sequence that the terminal must answer.
 
 use std::collections::HashMap;

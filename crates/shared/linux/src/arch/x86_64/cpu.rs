@@ -236,7 +236,7 @@ impl Cpu {
     }
 
     /// Returns the size of the smallest signal stack on which a handler can safely call a library function. Both
-    /// the kernel and the dynamic linker save the registers there.
+    /// the kernel and the dynamic linker save the registers there. With AVX-512, that is about 7.5 KiB.
     pub fn signal_stack_bytes_min(&self) -> u64 {
         const OTHER_FRAMES_BYTES: u64 = 2048;
         2 * u64::from(self.signal_state_bytes) + OTHER_FRAMES_BYTES
