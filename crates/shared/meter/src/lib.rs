@@ -2,7 +2,7 @@
 //! together get no more done than one CPU does under it.
 //!
 //! Nothing is counted unless the variable [`VARIABLE`] names a directory. There, each lock has a file with its
-//! name, which grows by a byte for each [step](STEP_NS). A node's sessions are separate processes, and all append to that file.
+//! name, which grows by a byte for each step (`STEP_NS`). A node's sessions are separate processes, and all append to that file.
 
 use std::cell::Cell;
 use std::fs::{self, File};

@@ -14,8 +14,8 @@
 //!
 //! | event on the ticket | meaning |
 //! |---|---|
-//! | [`ToJob`] messages | They carry the namespaces and mounts to the relay, which forks the job's init into them. |
-//! | [`FromJob::Joined`] | That init exists, and has no children yet. |
+//! | `ToJob` messages | They carry the namespaces and mounts to the relay, which forks the job's init into them. |
+//! | `FromJob::Joined` | That init exists, and has no children yet. |
 //! | The session or that init shuts it down for writing. | The job is to be killed. |
 //! | The container's init closes its end. | No process of the job is left. |
 //!

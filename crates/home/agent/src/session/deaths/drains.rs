@@ -12,7 +12,7 @@
 //! The parent's `wait` returns before the guest is gone in these cases:
 //!
 //! * The link has been down for two seconds, or silent for four.
-//! * The writes have made no progress for [`STALL_TIME_MAX`](afield_life::drain::STALL_TIME_MAX). A restricted
+//! * The writes have made no progress for [`STALL_TIME_MAX`]. A restricted
 //!   node has that long in all.
 //! * The agent may not use `ptrace`, `RLIMIT_NPROC` is below the deputy's `PROCESSES_MIN`, or a debugger has
 //!   stopped the deputy before.

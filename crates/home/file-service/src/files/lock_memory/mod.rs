@@ -5,7 +5,7 @@
 //! locks belong to processes, and still conflict. A handle that takes a `flock` or OFD lock needs a description to itself, and
 //! counts as another machine unless it is the only one.
 //!
-//! An open with `O_NONBLOCK`, as by tar, fails on a leased file. Other files are therefore [leased](super::lock_leases) only if the user names them.
+//! An open with `O_NONBLOCK`, as by tar, fails on a leased file. Other files are therefore leased (`lock_leases`) only if the user names them.
 
 mod description;
 mod sys;

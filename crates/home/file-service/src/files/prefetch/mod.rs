@@ -30,7 +30,7 @@
 //! * Removing a part of an own tree does too, and lets the job hold them.
 //! * Linking files into an own tree lets the node defer links to the other files that it knows.
 //!
-//! Whatever the trigger, a file's contents go only if [`disclosure`](super::disclosure) allows that.
+//! Whatever the trigger, a file's contents go only if `disclosure` allows that.
 //!
 //! One detector, `scans`, decides for lookups, queries and opens within a directory how much to send.
 //!
