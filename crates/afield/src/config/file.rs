@@ -402,6 +402,7 @@ mod tests {
                 "2: `contents.bytes_max`: 8 without a unit",
             ),
             ("ON = 'a'\non = 'b'", "2: `on` is given twice"),
+            ("on = 'a'\nON = 'b'", "2: `on` is given twice"),
             ("on =\u{a0}'a'", "1: the line contains a no-break space"),
             ("\non = “a”", "2: the line contains a typographic"),
             (

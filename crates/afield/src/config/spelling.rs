@@ -108,6 +108,13 @@ fn insert<'a>(
     key: Spanned<std::borrow::Cow<'a, str>>,
     value: Spanned<DeValue<'a>>,
 ) -> Result<(), Invalid> {
+    // Keys come in alphabetical order, but the message belongs to the later line.
+    let spans = table
+        .get(&key)
+        .map(Spanned::span)
+        .into_iter()
+        .chain([value.span()]);
+    let later = spans.max_by_key(|span| span.start).unwrap_or_default();
     let Some(present) = table.get_mut(&key) else {
         table.insert(key, value);
         return Ok(());
@@ -116,7 +123,7 @@ fn insert<'a>(
         (DeValue::Table(present), DeValue::Table(more)) => more
             .into_iter()
             .try_for_each(|(key, value)| insert(present, key, value)),
-        _ => Err(given_twice(key.span(), key.get_ref())),
+        _ => Err(given_twice(later, key.get_ref())),
     }
 }
 

@@ -21,7 +21,7 @@ use afield_link::secure::files::{self, FileError, OthersAccess};
 use afield_linux::xdg::Base;
 
 use super::{Checkout, ProjectFile};
-use crate::config::Settings;
+use crate::config::{Settings, spelling};
 use entry::Entry;
 pub use in_force::{Approved, FileState};
 use owner::{Owner, Owners};
@@ -132,7 +132,10 @@ impl Approvals {
     /// Returns the hash of `file`.
     fn record_options(&mut self, file: &ProjectFile) -> String {
         // Only valid files are approved, unless an earlier release has read them differently.
-        if let Ok(table) = file.text().parse::<toml::Table>() {
+        let text = file.text();
+        if let Ok(table) =
+            spelling::table(&text).and_then(|mut it| spelling::deserialize::<toml::Table>(&mut it))
+        {
             self.options.insert(file.hash(), table.to_string());
         }
         file.hash()

@@ -75,7 +75,7 @@ fn a_name_may_be_looked_up_only_while_it_is_both_approved_and_listed() {
 
 #[test]
 fn a_changed_file_can_only_end_grants() {
-    const APPROVED: &str = "contain = true\nvolumes = ['a', 'b']\ncopy = ['a', '!a/x']\nown = ['.']\npublish = [1, 'auto']\nhome_ports = [2]";
+    const APPROVED: &str = "contain = true\nvolumes = ['a', 'b']\ncopy = ['a', '!a/x']\nown = ['.']\npublish = [1, 'auto']\nhome_ports = [2]\nNode_Network = False";
     const ALL: &str = "`.` in `own`, `1` in `publish`, `2` in `home_ports`, `auto` in `publish`";
     let top = tempfile::tempdir().unwrap();
     let (root, list) = (top.path(), &top.path().join("afield").join(APPROVALS));
