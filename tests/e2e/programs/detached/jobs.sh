@@ -108,10 +108,15 @@ ignored_files_stay_at_home_unless_they_are_sent() {
     echo "token-$RANDOM-5" > .env.local
     echo "token-$RANDOM-6" > .password
     git remote add origin "https://user:$(< .password)@example.org/project"
+    mkdir -p .pytest_cache/v/{cache,plugin}
+    echo '*' > .pytest_cache/.gitignore
+    echo "token-$RANDOM-7" > .pytest_cache/v/cache/lastfailed
+    echo "token-$RANDOM-8" > .pytest_cache/v/plugin/login
 
     says 'these stay here.* big \(40' afield run --on box --detach --name one true
     on_node "$(< source.c)"
-    for file in .env .env.local .password link data/set; do ! on_node "$(< $file)" || fail "$file was sent"; done
+    on_node "$(< .pytest_cache/v/cache/lastfailed)"
+    for file in .env .env.local .password link data/set .pytest_cache/v/plugin/login; do ! on_node "$(< $file)" || fail "$file was sent"; done
     submit two 'hold two' --send data
     on_node "$(< data/set)"
     release two

@@ -6,7 +6,7 @@
 //! | otherwise, one with an `afield.toml` | all but those that are hidden, private, or named like a secret |
 //! | any other | the sources of programs |
 //!
-//! Compiled code goes even if it is ignored, so that a later build does not reach the job. Large untracked files and directories stay.
+//! Compiled code goes even if it is ignored, so that a later build does not reach the job. So do pytest's records. Large untracked files and directories stay.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -38,6 +38,10 @@ const LISTED_ENTRIES_MAX: usize = 200_000;
 
 /// Maximum size of a repository's objects that are sent. A job that needs others asks for them.
 const OBJECT_BYTES_MAX: u64 = 64 << 20;
+
+/// The names of the tests that have run and failed. pytest reads whichever of these files the day's runs have left, so a job's
+/// earlier misses do not predict them. Plugins keep their values, which may be tokens, in other directories.
+const TEST_RECORDS: &str = ".pytest_cache/v/cache";
 
 /// The entries of a repository's directory that `git status`, `diff` and `describe` do not read.
 const UNREAD_BY_GIT: [&str; 6] = ["objects", "hooks", "logs", "lfs", "modules", "worktrees"];
@@ -278,13 +282,16 @@ impl Selection<'_> {
             }
             if place.is_ignored {
                 let files = self.leave(path);
-                let compiled = Vec::from_iter(
+                let is_needed = |path: &Path| {
+                    path.parent().is_some_and(|it| it.ends_with(TEST_RECORDS)) || is_compiled(path)
+                };
+                let needed = Vec::from_iter(
                     files
                         .iter()
-                        .filter(|(path, it)| it.kind == Kind::File(None) && is_compiled(path)),
+                        .filter(|(path, it)| it.kind == Kind::File(None) && is_needed(path)),
                 );
-                if compiled.iter().map(|(_, it)| it.stamp.size).sum::<u64>() <= LARGE_BYTES {
-                    compiled
+                if needed.iter().map(|(_, it)| it.stamp.size).sum::<u64>() <= LARGE_BYTES {
+                    needed
                         .iter()
                         .for_each(|(path, _)| self.scan.mark(path, Need::First));
                 }
