@@ -174,6 +174,21 @@ fn bytecode_in_a_read_only_environment() {
     arena.expect_clean();
 }
 
+/// Python writes its bytecode under a temporary name, and renames it at once.
+#[test]
+fn bytecode_that_an_earlier_job_has_written() {
+    let mut arena = arena_with(&["written-data"]);
+    arena.write("modules.py", script!("counts/prefetch/install.py"));
+    arena.prepare("python3 modules.py tree");
+    await_age(&arena, "tree");
+    let import = "env -u PYTHONDONTWRITEBYTECODE -u PYTHONPYCACHEPREFIX python3 -S use.py tree 300";
+    // The pause outlasts the node's copies of what the first job has written.
+    expect_waits(&arena, &format!("{import}; sleep 2.5"), &["mkdir"], 40);
+    arena.prepare("test $(find tree -name '*.pyc' | wc -l) -gt 300");
+    expect_waits(&arena, &format!("exec {import}"), &["open"], 30);
+    arena.expect_clean();
+}
+
 #[test]
 fn removing_an_installed_tree() {
     let mut arena = arena();

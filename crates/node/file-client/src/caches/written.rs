@@ -10,10 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use afield_fuse_device::tables::HashMap;
 use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, Hash, INLINE_BYTES_MAX, hash};
-use afield_linux::{Errno, Limit};
+use afield_linux::{Errno, Limit, Timer};
 use zerocopy::IntoBytes;
 
 use crate::request::reply_header;
@@ -32,8 +33,8 @@ const EXTENT_BYTES_MAX: usize = 64 << 10;
 /// The size that each file and extent counts for, besides its data.
 const OVERHEAD_BYTES: usize = 128;
 
-/// Number of seconds after its last write for which a file is kept.
-const IDLE_TICKS_MAX: u64 = 60;
+/// How long a file is kept after its last write.
+const IDLE_TIME_MAX: Timer = Timer::new("written-data", Duration::from_mins(1), Duration::ZERO);
 
 /// The written data, by inode.
 #[derive(Debug, Default)]
@@ -386,7 +387,7 @@ impl WrittenData {
         while let Some(&(_, inode)) = self
             .by_age
             .first()
-            .filter(|(tick, _)| tick + IDLE_TICKS_MAX < self.ticks)
+            .filter(|(tick, _)| tick + IDLE_TIME_MAX.get().as_secs() < self.ticks)
         {
             self.remove(inode);
         }
@@ -466,7 +467,7 @@ mod tests {
         }
         assert_eq!([1, 2, 3].map(|inode| written.has(inode)), [false, true, true]);
 
-        (0..IDLE_TICKS_MAX).for_each(|_| written.trim());
+        (0..IDLE_TIME_MAX.get().as_secs()).for_each(|_| written.trim());
         assert_eq!(written.bytes, 0);
     }
 }

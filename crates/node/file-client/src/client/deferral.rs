@@ -766,7 +766,9 @@ impl Client {
         if request.changes_names {
             self.caches.confirmed.extend(&request.changed);
             self.caches.note_order(passing);
-        } else if !passing {
+        }
+        // This includes a rename, which often follows a file's last write too closely for its `close` to count.
+        if !passing {
             for &inode in &request.changed {
                 self.resume_prefetch(inode, request.changes);
             }

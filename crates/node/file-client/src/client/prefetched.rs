@@ -7,7 +7,8 @@
 //! a file as missing that a guest has since created.
 //!
 //! After a guest writes to a file without waiting for home, prefetched replies about that file may be stale.
-//! The node rejects them until the kernel forgets the inode.
+//! The node rejects them until home confirms a deferred change after which the file was left alone, or the kernel
+//! forgets the inode.
 
 use std::time::Duration;
 
