@@ -122,6 +122,21 @@ for n in range(40):
     );
 }
 
+/// Compilers read one header in parallel, and share their lookups of it.
+#[test]
+fn a_file_that_keeps_being_replaced_can_be_opened_by_several_processes() {
+    let editor = r#"echo 1 > header; python3 -c 'import os, random, time
+while not os.path.exists("done"):
+    with open("new", "w") as file: file.write("1\n")
+    os.rename("new", "header"); time.sleep(random.uniform(0.01, 0.1))' &"#;
+    let code = "import multiprocessing, os, time
+def read(_):
+    time.sleep(0.02)
+    with open('header') as file: return file.read()
+assert set(multiprocessing.get_context('fork').Pool(4).map(read, range(160), 1)) == {'1\\n'}";
+    beside(editor, code, ":");
+}
+
 #[test]
 fn removing_bytecode_ends_no_job() {
     let cleaner = "for n in $(seq 60); do echo 'import time; time.sleep(0.005)' > m$n.py; done

@@ -138,7 +138,7 @@ impl LateChanges {
         request: RequestCursor<'_>,
     ) -> Option<Verdict> {
         let (header, is_late) = (request.header, self.is_late());
-        let is_retry = self.retries.take(opcode, &request);
+        let is_retry = self.retries.take(opcode, &request).is_some();
         let targets = targets(opcode, request)?;
         // Another thread reads the events as they come. Doing so for each write and each read-only open would cost more than those.
         let is_frequent = match &targets {

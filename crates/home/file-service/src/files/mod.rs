@@ -380,11 +380,9 @@ impl FileService {
             result = self.execute(opcode, &mut whole.clone(), &mut answer);
         }
         let retries = &self.deferral.collisions.late.retries;
-        match (opcode, &result) {
-            (Some(Opcode::Open | Opcode::GetAttributes), Err(Errno::STALE)) => retries.expect(&whole.header),
-            (Some(Opcode::Lookup), Ok(_)) => retries.note_lookup(&whole),
-            _ => None,
-        };
+        if let (Some(Opcode::Open | Opcode::GetAttributes), Err(Errno::STALE)) = (opcode, &result) {
+            retries.expect(&whole.header);
+        }
         if matches!(result, Ok(Outcome::Reply) | Err(_)) && self.is_barrier(whole.clone()) {
             self.cache.revalidate_for_lock();
         }
@@ -396,6 +394,9 @@ impl FileService {
             }
             Ok(outcome @ (Outcome::Reply | Outcome::Flush { .. } | Outcome::Directory { .. })) => {
                 answer.finish(Ok(()));
+                if opcode == Some(Opcode::Lookup) {
+                    retries.note_lookup(&whole, &reply[start..]);
+                }
                 if let Some(opcode) = opcode {
                     self.open_files.assign_handle(&whole.header, &mut reply[start..]);
                     self.post_op().append(opcode, whole, reply, start);
