@@ -91,7 +91,7 @@ impl Interruptions {
 
     /// Returns whether a signal is pending, after waiting up to `time` for one.
     pub fn arrive_within(&self, time: Duration) -> bool {
-        crate::sys::process::is_readable_within(&self.pending, time)
+        crate::sys::process::is_readable_within(&self.pending, time).is_ok_and(|is_pending| is_pending)
     }
 
     /// Lets a pending or later signal end this process.

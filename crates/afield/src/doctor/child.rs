@@ -44,14 +44,15 @@ pub fn isolated(probe: impl FnOnce() -> Verdict) -> Verdict {
     })?;
 
     let mut report = [0; REPORT_BYTES_MAX];
-    let length = is_readable_within(&reader, CHECK_TIME_MAX).then(|| reader.read(&mut report));
+    let length = is_readable_within(&reader, CHECK_TIME_MAX)
+        .map(|is_ready| is_ready.then(|| reader.read(&mut report)));
     for target in [Pid::from_raw(-pid.as_raw()), pid] {
         // The child may not have created its group yet.
         let _ = process::kill(target, libc::SIGKILL);
     }
     let ended = wait(pid);
 
-    let length = length.ok_or("no answer in time")?;
+    let length = length.map_err(failed("ppoll"))?.ok_or("no answer in time")?;
     match report[..length.map_err(|error| error.to_string())?].split_first() {
         Some((b'+', text)) => Ok(String::from_utf8_lossy(text).into_owned()),
         Some((_, text)) => Err(String::from_utf8_lossy(text).into_owned()),

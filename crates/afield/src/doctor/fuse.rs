@@ -26,7 +26,7 @@ pub fn mount(device: &File, target: &str) -> io::Result<()> {
 /// Serves at most one FUSE request, waiting up to 100 ms for it. The root directory is reported as `size`
 /// bytes long.
 pub fn serve_once(device: &mut File, size: u64) -> io::Result<()> {
-    if !is_readable_within(&*device, Duration::from_millis(100)) {
+    if !is_readable_within(&*device, Duration::from_millis(100))? {
         return Ok(());
     }
     let mut buffer = vec![0; READ_BUFFER_BYTES_MIN + (1 << 16)];

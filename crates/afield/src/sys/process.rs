@@ -73,9 +73,12 @@ pub fn parent() -> i64 {
 }
 
 /// Returns whether `file` is readable or has hung up, after waiting up to `time` for that.
-pub fn is_readable_within(file: impl AsFd, time: Duration) -> bool {
+pub fn is_readable_within(file: impl AsFd, time: Duration) -> io::Result<bool> {
     let mut polls = [PollFd::new(&file, PollFlags::IN)];
-    poll(&mut polls, Timespec::try_from(time).ok().as_ref()).is_ok_and(|count| count > 0)
+    match poll(&mut polls, Timespec::try_from(time).ok().as_ref()) {
+        Err(rustix::io::Errno::INTR) => Ok(false),
+        count => Ok(count? > 0),
+    }
 }
 
 /// Sets an environment variable for a job. The process must still have only one thread.
