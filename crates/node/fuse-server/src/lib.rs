@@ -60,7 +60,7 @@
 //! | a directory that is not reachable by a searchable path | Files cannot be opened relative to it. |
 //! | an `O_PATH` descriptor of a FIFO, device or socket | It appears to be open for reading. A process with only one free descriptor slot gets a socket instead. |
 //! | `open` of a socket through `/proc/self/fd` | succeeds instead of failing with `ENXIO` |
-//! | `mmap` of a stream | A one-byte mapping, which programs use as a probe, fails with `ENODEV`. A longer one succeeds, and accessing it raises `SIGBUS`. |
+//! | `mmap` of a stream | A one-byte mapping, which programs use as a probe, fails with `ENODEV`. A longer one succeeds, and accessing it raises `SIGBUS`. A shared one fails with `ENODEV`, also where Linux gives `EACCES`. |
 //! | reopening a pipe or terminal that came from home | It keeps its access mode: a read end does not become a write end. |
 //! | `/proc/PID/fd/N` of a guest on another node | It shows the deputy's descriptors, which follow the guest's as `afield_daemon::open_files` polls them. |
 //! | `lseek` on a device, eventfd, timerfd or `inotify` instance | It fails with `ESPIPE`. |

@@ -241,8 +241,8 @@ END
     let commands = arena.output("cat measured.log");
     assert!(commands.contains("--own . -- sh -c rm -rf libffi"), "{commands}");
     assert_eq!(
-        arena.output("cat measured.toml").trim(),
-        "contain = \"project\"\nown = [\".\"]"
+        arena.output("sed 's/#.*//' measured.toml | tr -d ' \n'"),
+        "contain=\"project\"own=[\".\",]"
     );
 
     for (instead, message) in [

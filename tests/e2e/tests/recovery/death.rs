@@ -18,7 +18,7 @@ modes! {
     stops in agent_stopped_after_a_job;
     is_unlisted in a_job_that_has_exited_is_not_listed;
     succeeds in agent_starts_while_another_exits;
-    forks in session_ends_during_a_fork;
+    forks in session_ends_during_a_fork [remote];
     starts in job_killed_while_it_starts;
     exits in job_killed_while_it_exits;
     changes in session_killed_while_files_change;
