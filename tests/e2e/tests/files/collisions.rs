@@ -122,10 +122,10 @@ for n in range(40):
     );
 }
 
-/// Compilers read one header in parallel, and share their lookups of it.
+/// Compilers read one header in parallel, and a contained job's have one pid at home. Home refuses an outdated open of a tracked file.
 #[test]
 fn a_file_that_keeps_being_replaced_can_be_opened_by_several_processes() {
-    let editor = r#"echo 1 > header; python3 -c 'import os, random, time
+    let editor = r#"echo 1 > header; git init -q; git add header; python3 -c 'import os, random, time
 while not os.path.exists("done"):
     with open("new", "w") as file: file.write("1\n")
     os.rename("new", "header"); time.sleep(random.uniform(0.01, 0.1))' &"#;
