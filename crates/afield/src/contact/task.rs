@@ -51,5 +51,9 @@ pub fn run_task(
         _ => shell.await_attended_shell(&show),
     };
     progress::during(|| format!("node {name}: logging in"), log_in)?;
-    progress::during(|| format!("node {name}: running afield there"), || shell.report()).map(Some)
+    progress::during(
+        || format!("node {name}: running afield there"),
+        || shell.report(task),
+    )
+    .map(Some)
 }

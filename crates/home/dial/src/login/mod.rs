@@ -61,6 +61,9 @@ pub const LOGIN_TIME_MAX: Duration = Duration::from_mins(1);
 /// Lets tests shorten that for a login's first line.
 const SHELL_TIME_MAX: Timer = Timer::new("login", LOGIN_TIME_MAX, Duration::from_secs(2));
 
+/// Timeout for a purge, which may have to delete hundreds of thousands of files.
+const PURGE_TIME_MAX: Duration = Duration::from_mins(30);
+
 /// Timeout for a login that has shown the user a link.
 const VISIT_TIME_MAX: Duration = Duration::from_mins(10);
 
@@ -498,16 +501,18 @@ impl Bootstrap {
         self.await_task().map(|()| self.stream)
     }
 
-    /// Returns the standard output of [`Task::Doctor`] or [`Task::Purge`].
-    pub fn report(mut self) -> Result<Vec<u8>, Refusal> {
+    /// Returns the standard output of `task`, which is [`Task::Doctor`] or [`Task::Purge`].
+    pub fn report(mut self, task: Task<'_>) -> Result<Vec<u8>, Refusal> {
         self.await_task()?;
+        let time_max = match task {
+            Task::Purge(_) => PURGE_TIME_MAX,
+            _ => LOGIN_TIME_MAX,
+        };
 
         // The command may stay open, so stop at the end of the JSON object.
         let (mut report, mut reader) = (Vec::new(), BufReader::new((&self.stream).take(REPORT_BYTES_MAX)));
         let failed = |error| format!("its report did not arrive: {error}");
-        self.stream
-            .set_read_timeout(Some(LOGIN_TIME_MAX))
-            .map_err(failed)?;
+        self.stream.set_read_timeout(Some(time_max)).map_err(failed)?;
         while !report.ends_with(b"\n}\n") {
             if reader.read_until(b'\n', &mut report).map_err(failed)? == 0 {
                 return Err(
