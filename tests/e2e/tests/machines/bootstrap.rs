@@ -307,7 +307,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
         $0 --config config.toml run --on box sh -c 'touch begun; exec sleep 100' 2> said & job=$!
         await test -e begun
         echo 'box is not running' > stopped; kill -KILL $(cat bridge)
-        await grep -q 'ends the job.*box is not running' said
+        await grep -q 'box is not running.*ends the job' said
         rm stopped
         await grep -q 'in contact again' said
         kill $job; wait $job; $0 agent stop --force"#;
